@@ -5,7 +5,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | [`node`] | [`Node`], the handle that the server uses, and the background tasks of a member |
+//! | [`node`] | [`Node`], its handles [`Store`] and [`Directory`] for services, and the background tasks of a member |
 //! | [`propose`] | batches proposals into log entries, or forwards them to the leader |
 //! | [`log`] | openraft's entries on the write-ahead log |
 //! | [`state`] | applies committed entries; sends, receives and installs snapshots |
@@ -39,8 +39,9 @@ mod tests;
 pub use config::Timing;
 pub use fatal::Fatal;
 pub use identity::Identity;
-pub use node::{Arrival, LeaderAnswer, Node, Stall, response_memory};
+pub use node::{Arrival, Directory, LeaderAnswer, Node, Stall, Status, Store, response_memory};
 pub use options::{Environment, Options, Rules};
+pub use peers::Peers;
 pub use peers::wire::{Connect, Lane, Wire};
 pub use start::data_dir::{is_blank, member_dirs, remove_unfinished};
 pub use start::imported::Imported;

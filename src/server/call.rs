@@ -13,8 +13,8 @@ use kv_api::error::{ApiError, Error, Unlisted};
 use kv_net::Remote;
 use kv_net::flow::{Account, Charge, Kind, call_bytes};
 use kv_net::rpc::{Access, Method, head};
-use kv_state::auth::{Caller, EVERY_REVISION, Who, tokens};
-use kv_state::machine::{Command, Machine, Reply};
+use kv_state::auth::{Caller, EVERY_REVISION, Who};
+use kv_state::machine::{Command, Reply};
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -133,38 +133,26 @@ impl Call {
             on_behalf_of: Some(self.who.name().to_string()),
             ..self.caller()
         };
-        self.member.node.propose(command, caller).await
+        self.member.store.propose(command, caller).await
     }
 
     /// Proposes a command, unless the early permission check rejects it. A rejected command needs no log entry.
-    pub(crate) async fn submit(&mut self, command: Command) -> Result<Reply, Error> {
-        let node = &self.member.node;
-        let allowed = |machine: &Machine| machine.check_access(&self.who, &command);
-        if node.query_local(allowed).is_err() {
-            Box::pin(self.member.allow(allowed)).await?;
-        }
-        node.propose_for(command, self.caller(), &mut self.memory)
-            .await
+    pub(crate) fn submit(
+        &mut self,
+        command: Command,
+    ) -> impl Future<Output = Result<Reply, Error>> {
+        let caller = self.caller();
+        self.member.store.write(command, caller, &mut self.memory)
     }
 
     /// Fails and raises a NOSPACE alarm if `cost` more bytes would exceed the quota.
-    pub(crate) async fn check_space(
+    pub(crate) fn check_space(
         &self,
         cost: u64,
         command: impl Fn() -> Command,
-    ) -> Result<(), Error> {
-        let member = &self.member;
-        let fits = |quota| member.node.size().saturating_add(cost) < quota;
-        if cost == 0 || member.config.quota.limit().is_none_or(fits) {
-            return Ok(());
-        }
-        // Check the permission first: the NOSPACE alarm stops all writes, so only a user who may write can raise it.
-        let allowed = member.allow(|machine| machine.check_access(&self.who, &command()));
-        if allowed.await.is_err() || member.node.raise_space_alarm(cost).await {
-            Err(ApiError::NoSpace.into())
-        } else {
-            Ok(())
-        }
+    ) -> impl Future<Output = Result<(), Error>> {
+        let (store, quota) = (&self.member.store, self.member.config.quota.limit());
+        store.check_space(&self.who, cost, quota, command)
     }
 }
 
@@ -241,15 +229,9 @@ impl Member {
     ) -> Result<(), Error> {
         // The other methods have caught up already. No v2 user is checked when an entry is applied.
         if method.access() != Access::RootUpToDate {
-            self.node.read_index().await?;
+            self.admin.read_index().await?;
         }
-        let is_v3_root = |machine: &Machine| {
-            machine
-                .auth
-                .check_root(who)
-                .map(|()| machine.auth.is_enabled())
-        };
-        if self.node.query_local(is_v3_root)? || is_v2_root(self, credentials).await {
+        if self.directory.check_root(who)? || is_v2_root(self, credentials).await {
             Ok(())
         } else {
             Err(Unlisted::NeedsV2Root.into())
@@ -267,16 +249,15 @@ impl Member {
             method,
             Authenticate | HealthCheck | HealthList | HealthWatch
         );
-        if is_open || !self.needs_user(credentials) {
+        if is_open || !self.directory.needs_user(credentials.token()) {
             return Ok(Who::Anonymous);
         }
         let who = Box::pin(self.identify(credentials)).await?;
-        let is_root = |machine: &Machine| machine.auth.check_root(&who);
         match method.access() {
             Access::Anyone | Access::PerRequest => {}
-            Access::User => self.allow(|machine| machine.auth.check_user(&who)).await?,
-            Access::Root => self.allow(is_root).await?,
-            Access::RootUpToDate => self.node.query_local(is_root)?,
+            Access::User => self.directory.allow_user(&who).await?,
+            Access::Root => self.directory.allow_root(&who).await?,
+            Access::RootUpToDate => self.directory.check_root(&who).map(drop)?,
         }
         Ok(who)
     }
@@ -284,17 +265,17 @@ impl Member {
     /// Waits until this member has applied all earlier changes of users and roles. Without a quorum, it continues with its
     /// own data, so that an operator can still take a backup.
     async fn update_permissions(&self, method: Method) -> Result<(), Error> {
-        let timeout = self.node.timing().election * LEADERLESS_ELECTIONS;
-        let newest = self.node.read_index();
+        let timeout = self.admin.timing().election * LEADERLESS_ELECTIONS;
+        let newest = self.admin.read_index();
         tokio::pin!(newest);
         let updated = loop {
             match tokio::time::timeout(timeout, &mut newest).await {
                 Ok(updated) => break updated,
-                Err(_) if self.node.has_leader() => {}
+                Err(_) if self.admin.has_leader() => {}
                 Err(_) => break Err(ApiError::NoLeader.into()),
             }
         };
-        if updated.is_ok() || self.node.has_leader() {
+        if updated.is_ok() || self.admin.has_leader() {
             return updated;
         }
         warn!(
@@ -304,19 +285,9 @@ impl Member {
         Ok(())
     }
 
-    /// Returns true if authentication is enabled on this member. Also true if the token was issued by a log entry that
-    /// is not applied here yet: authentication may have been enabled before that entry.
-    fn needs_user(&self, credentials: &Credentials) -> bool {
-        let issued = credentials.token().and_then(tokens::index);
-        self.node.query_local(|machine| {
-            let applied = machine.applied().map_or(0, |last| last.index);
-            machine.auth.is_enabled() || issued.is_some_and(|index| index > applied)
-        })
-    }
-
     /// Verifies credentials, and returns their user.
     pub(crate) async fn identify(&self, credentials: &Credentials) -> Result<Who, Error> {
-        if !self.needs_user(credentials) {
+        if !self.directory.needs_user(credentials.token()) {
             return Ok(Who::Anonymous);
         }
         let Some(token) = credentials.token() else {
@@ -325,9 +296,9 @@ impl Member {
         };
         let known = match &self.logins.tokens {
             Tokens::Off => None,
-            Tokens::Simple => self.bearer(token).await?,
+            Tokens::Simple => self.directory.bearer(token).await?,
             Tokens::Signed(jwt) => {
-                let now = self.node.clock().wall_ms();
+                let now = self.admin.clock().wall_ms();
                 if jwt.has_seen(token) {
                     jwt.bearer(token, now)
                 } else {
@@ -341,43 +312,8 @@ impl Member {
             }
         };
         // While authentication is disabled, an unknown token is not an error: the client is anonymous.
-        let is_enabled = || self.node.query_local(|machine| machine.auth.is_enabled());
-        let anonymous = || (!is_enabled()).then_some(Who::Anonymous);
+        let anonymous = || (!self.directory.is_enabled()).then_some(Who::Anonymous);
         Ok(known.or_else(anonymous).ok_or(ApiError::InvalidAuthToken)?)
-    }
-
-    /// The user of a simple token. Another member may have issued it in an entry that is not applied here yet.
-    async fn bearer(&self, token: &str) -> Result<Option<Who>, Error> {
-        let find = |machine: &Machine| machine.auth.bearer(token, self.node.clock().uptime());
-        // Read the applied index before the token lookup, because the token's entry may be applied between the two.
-        let applied = self.node.applied().borrow().index;
-        let known = self.node.query_local(find);
-        if known.is_some() || tokens::index(token).is_none_or(|index| index < applied) {
-            return Ok(known);
-        }
-        self.node.query(find).await
-    }
-
-    /// Runs `check` on this member's data. If it fails, catches up with the leader and runs it again.
-    pub(crate) async fn allow(
-        &self,
-        check: impl Fn(&Machine) -> Result<(), ApiError>,
-    ) -> Result<(), Error> {
-        let local = self.node.query_local(&check);
-        if local.is_ok() {
-            return Ok(());
-        }
-        // If this member cannot catch up with the leader, for example because there is none, return the result of the
-        // check on its own data.
-        Ok(self.node.query(&check).await.unwrap_or(local)?)
-    }
-
-    /// Requires the root role on the newest data, for operations that are not checked again when applied.
-    pub(crate) async fn allow_root(&self, who: &Who) -> Result<(), Error> {
-        Ok(self
-            .node
-            .query(|machine| machine.auth.check_root(who))
-            .await??)
     }
 }
 

@@ -10,7 +10,7 @@
 //! | services for clients and peers | `grpc`, `http`, the watch `hub` |
 //! | authentication | `call`, `logins`, `tls` |
 //! | the flow of each call | `call`, `priority` |
-//! | leases, compaction and checks in the background | `tasks` |
+//! | leases, compaction and checks in the background | `member::tasks` |
 //! | shared by all of these | `member`, `traces` |
 //! | `--proxy on`, which starts no member | `v2_proxy` |
 
@@ -27,7 +27,6 @@ mod logins;
 mod member;
 mod priority;
 mod startup;
-mod tasks;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod tls;
@@ -48,6 +47,7 @@ use kv_runtime::{task, telemetry, threads};
 use tracing::{error, warn};
 
 use self::flags::Refusal;
+use self::member::tasks;
 use crate::config::load::{ConfigError, Configured, configure, log_command_line};
 
 const OK: u8 = 0;

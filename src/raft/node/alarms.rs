@@ -2,7 +2,7 @@
 
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
-use kv_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
+use kv_api::etcdserverpb::{AlarmRequest, AlarmType};
 use kv_runtime::blocking::blocking;
 use kv_state::auth::Caller;
 use kv_state::machine::Command;
@@ -25,11 +25,6 @@ impl Node {
         }
     }
 
-    /// Returns the active alarms of all members.
-    pub fn alarms(&self) -> Vec<AlarmMember> {
-        self.cluster().alarms(AlarmType::None as i32)
-    }
-
     /// Returns true while the alarm is active for the member.
     pub(crate) fn has_alarm(&self, kind: AlarmType, member_id: u64) -> bool {
         let alarms = self.cluster().alarms(kind as i32);
@@ -41,7 +36,7 @@ impl Node {
     ///
     /// The quota counts space that a compaction has freed only after a flush. Without the flush, an operator would have
     /// to disarm the alarm twice.
-    pub async fn raise_space_alarm(&self, cost: u64) -> bool {
+    pub(crate) async fn raise_space_alarm(&self, cost: u64) -> bool {
         let member_id = self.identity().member_id;
         if self.has_alarm(AlarmType::Nospace, member_id) {
             return true;

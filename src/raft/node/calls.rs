@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use kv_api::error::{ApiError, Detailed, Error, Succeeded};
 use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::kvpb::Proposal;
+use kv_api::kvpb::{Proposal, V2Request};
 use kv_base::metrics;
 use kv_net::flow::{Account, BUDGET, Charge, Kind};
-use kv_state::auth::Caller;
+use kv_state::auth::{Caller, Who, tokens};
 use kv_state::machine::command::Class;
-use kv_state::machine::{Command, Reply, Unfilled, command, follow};
+use kv_state::machine::{Command, Machine, Reply, Unfilled, command, follow};
 use kv_state::mvcc;
 use openraft::impls::OneshotResponder;
 use prost::Message;
 use tokio::sync::oneshot;
 
-use super::{Node, reads};
+use super::{Directory, Node, Store, reads};
 use crate::log::entry;
 use crate::log::entry::Batch;
 use crate::propose::{KEPT_COPIES, Pending};
@@ -56,7 +56,7 @@ impl Node {
     }
 
     /// Like [`Node::propose`], for a client. The size of the reply is charged to `memory`.
-    pub async fn propose_for(
+    pub(crate) async fn propose_for(
         &self,
         command: Command,
         caller: Caller,
@@ -233,6 +233,20 @@ impl Node {
         }
     }
 
+    /// Runs `check` on this member's data. If it fails, catches up with the leader and runs it again.
+    pub(super) async fn allow(
+        &self,
+        check: impl Fn(&Machine) -> Result<(), ApiError>,
+    ) -> Result<(), Error> {
+        let local = self.query_local(&check);
+        if local.is_ok() {
+            return Ok(());
+        }
+        // If this member cannot catch up with the leader, for example because there is none, return the result of the
+        // check on its own data.
+        Ok(self.query(&check).await.unwrap_or(local)?)
+    }
+
     /// Returns true if a committed entry is not applied on this member yet.
     pub(super) fn is_behind(&self) -> bool {
         self.0.state.index() < self.0.log.committed()
@@ -263,5 +277,65 @@ impl Node {
         if applied.await.is_err() {
             missed.fetch_max(index, Ordering::Relaxed);
         }
+    }
+}
+
+impl Store {
+    /// Proposes a client's command, unless the early permission check rejects it. A rejected command needs no log entry.
+    pub async fn write(
+        &self,
+        command: Command,
+        caller: Caller,
+        memory: &mut Charge,
+    ) -> Result<Reply, Error> {
+        let allowed = |machine: &Machine| machine.check_access(&caller.who, &command);
+        if self.node.query_local(allowed).is_err() {
+            Box::pin(self.node.allow(allowed)).await?;
+        }
+        self.node.propose_for(command, caller, memory).await
+    }
+
+    /// Like [`Store::write`] without the early check, for a command that the member makes on a client's behalf.
+    pub async fn propose(&self, command: Command, caller: Caller) -> Result<Reply, Error> {
+        self.node.propose(command, caller).await
+    }
+
+    /// Proposes a change of the v2 tree. Its permissions are not checked here, or when it is applied.
+    pub async fn v2_write(&self, request: V2Request, memory: &mut Charge) -> Result<Reply, Error> {
+        let command = Command::V2(request);
+        self.node
+            .propose_for(command, Caller::member(), memory)
+            .await
+    }
+
+    /// Fails and raises a NOSPACE alarm if `cost` more bytes would exceed the `quota`.
+    pub async fn check_space(
+        &self,
+        who: &Who,
+        cost: u64,
+        quota: Option<u64>,
+        command: impl Fn() -> Command,
+    ) -> Result<(), Error> {
+        let node = &self.node;
+        if cost == 0 || quota.is_none_or(|quota| node.size().saturating_add(cost) < quota) {
+            return Ok(());
+        }
+        // Check the permission first: the NOSPACE alarm stops all writes, so only a user who may write can raise it.
+        let allowed = node.allow(|machine| machine.check_access(who, &command()));
+        if allowed.await.is_err() || node.raise_space_alarm(cost).await {
+            return Err(ApiError::NoSpace.into());
+        }
+        Ok(())
+    }
+}
+
+impl Directory {
+    /// Returns true if authentication is enabled on this member. Also true if `token` was issued by a log entry that
+    /// is not applied here yet: authentication may have been enabled before that entry.
+    pub fn needs_user(&self, token: Option<&str>) -> bool {
+        let issued = token.and_then(tokens::index);
+        let machine = self.node.machine();
+        let applied = machine.applied().map_or(0, |last| last.index);
+        machine.auth.is_enabled() || issued.is_some_and(|index| index > applied)
     }
 }

@@ -12,12 +12,12 @@ use kv_api::kvpb;
 use kv_api::kvpb::LeaseCheckpointRequest;
 use kv_base::{Uptime, metrics};
 use kv_net::flow::Charge;
-use kv_state::auth::{Caller, Who};
-use kv_state::lease::{LeaseId, Renewal};
+use kv_state::auth::{Access, Caller, Who};
+use kv_state::lease::{LeaseId, Leases, Renewal};
 use kv_state::machine::Command;
 use parking_lot::Mutex;
 
-use super::Node;
+use super::{Node, Store};
 use crate::peers::link::{Answer, Ask};
 use crate::peers::wire::Lane;
 use crate::role::Route;
@@ -274,6 +274,58 @@ impl Node {
             checkpoints: vec![checkpoint],
         });
         self.propose(command, Caller::member()).await.map(|_| ())
+    }
+}
+
+impl Store {
+    /// Renews a lease, if the user may write all of its keys. An unknown lease has a TTL of 0. Returns `None` if the
+    /// users or roles have changed: identify the user again, and retry.
+    pub async fn renew(&self, who: &Who, id: LeaseId) -> Result<Option<i64>, Error> {
+        let node = &self.node;
+        // Read the auth epoch (the version of the users and roles) before the permission check, so that the check
+        // uses this epoch or a newer one.
+        let epoch = node.machine().auth.epoch();
+        node.allow(|machine| machine.check_renewal(who, id)).await?;
+        match node.renew_for(id, Some(epoch), who).await {
+            // The leader's newer users and roles deny it. Catch up, to find the reason.
+            Err(Error::Api(ApiError::AuthOldRevision)) => node.read_index().await.map(|()| None),
+            renewed => renewed.map(Some),
+        }
+    }
+
+    /// Renews a lease that this member has granted for its own use.
+    pub async fn renew_own(&self, id: LeaseId) -> Result<i64, Error> {
+        self.node.renew(id).await
+    }
+
+    /// Returns the remaining TTL of a lease, if the user may read the keys in the response.
+    pub async fn time_to_live(
+        &self,
+        who: &Who,
+        request: LeaseTimeToLiveRequest,
+        memory: &mut Charge,
+    ) -> Result<LeaseTimeToLiveResponse, Error> {
+        // Check early too, because a client without permission must not reserve memory or cause requests to the leader.
+        let allowed = self.node.allow(|machine| {
+            machine.auth.check_user(who)?;
+            if request.keys {
+                machine.check_lease(who, Access::Read, LeaseId(request.id))?;
+            }
+            Ok(())
+        });
+        allowed.await?;
+        let response = self.node.time_to_live(request, memory).await?;
+        Ok(self.node.machine().check_lease_keys(who, response)?)
+    }
+
+    pub fn lease_count(&self) -> usize {
+        self.node.machine().lessor.len()
+    }
+
+    /// Returns all leases and the store's revision, if the user may read all attached keys.
+    pub fn leases(&self, who: &Who) -> Result<(Leases, i64), ApiError> {
+        let machine = self.node.machine();
+        Ok((machine.lease_leases(who)?, machine.store.revision()))
     }
 }
 

@@ -13,9 +13,19 @@ use kv_state::auth::Who;
 use kv_state::machine::Machine;
 use kv_state::mvcc::origin::Moment;
 
-use super::Node;
+use super::{Node, Store};
 
 impl Node {
+    /// Like [`Store::moment`], but for this member's own use: it checks no permissions, and does not queue behind client
+    /// requests.
+    pub async fn own_moment(&self, time_ms: i64) -> Result<Moment, Error> {
+        let timeline = self.query(|machine| machine.store.timeline()).await?;
+        let tables = self.tables().clone();
+        blocking(move || timeline.find(&*tables, time_ms)).await
+    }
+}
+
+impl Store {
     /// Returns the origin of each change, if the user may read all their keys. Also returns the store's revision.
     pub async fn origins(
         &self,
@@ -50,14 +60,6 @@ impl Node {
         .await
     }
 
-    /// Like [`Node::moment`], but for this member's own use: it checks no permissions, and does not queue behind client
-    /// requests.
-    pub async fn own_moment(&self, time_ms: i64) -> Result<Moment, Error> {
-        let timeline = self.query(|machine| machine.store.timeline()).await?;
-        let tables = self.tables().clone();
-        blocking(move || timeline.find(&*tables, time_ms)).await
-    }
-
     /// Runs `find` as a linearizable query on the state machine. Then passes its result to `read`, which reads the
     /// stored records on a blocking thread.
     async fn read_for_client<F: Send + 'static, T: Send + 'static>(
@@ -66,8 +68,8 @@ impl Node {
         find: impl FnOnce(&Machine) -> Result<F, ApiError>,
         read: impl FnOnce(F, &dyn View) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let (found, tables) = (self.query(find).await??, self.tables().clone());
+        let (found, tables) = (self.node.query(find).await??, self.node.tables().clone());
         let read = move || read(found, &*tables);
-        self.0.limits.disk.run(client, read).await
+        self.node.0.limits.disk.run(client, read).await
     }
 }

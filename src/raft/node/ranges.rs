@@ -25,7 +25,7 @@ use kv_storage::tables::SLOW_READ_RECORDS;
 use prost::Message;
 use tokio::sync::Semaphore;
 
-use super::Node;
+use super::{Node, Store};
 
 /// The estimated memory in bytes that each key takes in a response.
 const KEY_BYTES: usize = 128;
@@ -143,70 +143,6 @@ impl Node {
         query(&self.machine())
     }
 
-    /// Answers a Range request, and charges the response to `memory`. `observe` receives the duration of the read
-    /// without waiting time, and the number of keys (`None` if the read was rejected).
-    pub async fn range(
-        &self,
-        who: &Who,
-        request: &RangeRequest,
-        memory: &mut Charge,
-        observe: impl FnOnce(Duration, Option<i64>),
-    ) -> Result<Found, Error> {
-        if !request.serializable {
-            self.read_index().await?;
-        }
-        loop {
-            let start = Instant::now();
-            let scan = self.machine().range(who, request);
-            let found = match scan {
-                Ok(scan) => self.read_range(scan, 0, memory).await,
-                Err(error) => {
-                    observe(start.elapsed(), None);
-                    return Err(error.into());
-                }
-            };
-            match found {
-                Ok(found) => {
-                    observe(start.elapsed(), Some(found.count()));
-                    return Ok(found);
-                }
-                Err(error) => restart(error, memory).await?,
-            }
-        }
-    }
-
-    /// Answers a read-only transaction, and charges the response to `memory`.
-    pub async fn read_txn(
-        &self,
-        who: &Who,
-        request: &TxnRequest,
-        memory: &mut Charge,
-    ) -> Result<TxnResponse, Error> {
-        if !txn::is_serializable(request) {
-            self.read_index().await?;
-        }
-        loop {
-            self.reserve_compared(request, memory).await?;
-            let values = self.machine().begin_read_txn(who, request)?;
-            let (succeeded, values) = match self.compare(request, values, memory.account()).await {
-                // A snapshot has replaced the data.
-                Err(Error::Api(ApiError::Compacted)) => continue,
-                compared => compared?,
-            };
-            let begun = self.machine().store.read_txn(request, succeeded, values)?;
-            let Some((mut response, scans)) = begun else {
-                continue;
-            };
-            match self.read_ranges(scans, memory).await {
-                Ok(found) => {
-                    response.fill(&mut found.into_iter());
-                    return Ok(response);
-                }
-                Err(error) => restart(error, memory).await?,
-            }
-        }
-    }
-
     /// Waits for the memory that comparing the values or leases of ranges takes.
     async fn reserve_compared(
         &self,
@@ -245,32 +181,6 @@ impl Node {
             }
         }
         Ok((true, values))
-    }
-
-    /// Starts a RangeStream in key order. The request's limit must not be negative: the result would be one unbounded
-    /// chunk.
-    pub async fn range_stream(
-        &self,
-        who: &Who,
-        request: &RangeRequest,
-        memory: Charge,
-    ) -> Result<RangeStream, Error> {
-        if !request.serializable {
-            self.read_index().await?;
-        }
-        if request.revision > 0 {
-            // Counting the keys at an old revision takes about as long as a step.
-            memory.account().next_step().await;
-        }
-        let longest = self.0.max_request_bytes;
-        let mut chunks = self.machine().range_stream(who, request, longest)?;
-        let most = chunks.limit(BUDGET.capacity() / STREAM_FRACTION);
-        Ok(RangeStream {
-            node: self.clone(),
-            chunks,
-            most,
-            memory,
-        })
     }
 
     /// Adds the keys of a lease to `response`, and charges them to `memory` after each step.
@@ -461,5 +371,99 @@ impl Node {
             until.fetch_max((start + took * 2).as_micros() as u64, Ordering::Relaxed);
         }
         done
+    }
+}
+
+impl Store {
+    /// Answers a Range request, and charges the response to `memory`. `observe` receives the duration of the read
+    /// without waiting time, and the number of keys (`None` if the read was rejected).
+    pub async fn range(
+        &self,
+        who: &Who,
+        request: &RangeRequest,
+        memory: &mut Charge,
+        observe: impl FnOnce(Duration, Option<i64>),
+    ) -> Result<Found, Error> {
+        if !request.serializable {
+            self.node.read_index().await?;
+        }
+        loop {
+            let start = Instant::now();
+            let scan = self.node.machine().range(who, request);
+            let found = match scan {
+                Ok(scan) => self.node.read_range(scan, 0, memory).await,
+                Err(error) => {
+                    observe(start.elapsed(), None);
+                    return Err(error.into());
+                }
+            };
+            match found {
+                Ok(found) => {
+                    observe(start.elapsed(), Some(found.count()));
+                    return Ok(found);
+                }
+                Err(error) => restart(error, memory).await?,
+            }
+        }
+    }
+
+    /// Answers a read-only transaction, and charges the response to `memory`.
+    pub async fn read_txn(
+        &self,
+        who: &Who,
+        request: &TxnRequest,
+        memory: &mut Charge,
+    ) -> Result<TxnResponse, Error> {
+        let node = &self.node;
+        if !txn::is_serializable(request) {
+            node.read_index().await?;
+        }
+        loop {
+            node.reserve_compared(request, memory).await?;
+            let values = node.machine().begin_read_txn(who, request)?;
+            let (succeeded, values) = match node.compare(request, values, memory.account()).await {
+                // A snapshot has replaced the data.
+                Err(Error::Api(ApiError::Compacted)) => continue,
+                compared => compared?,
+            };
+            let begun = node.machine().store.read_txn(request, succeeded, values)?;
+            let Some((mut response, scans)) = begun else {
+                continue;
+            };
+            match node.read_ranges(scans, memory).await {
+                Ok(found) => {
+                    response.fill(&mut found.into_iter());
+                    return Ok(response);
+                }
+                Err(error) => restart(error, memory).await?,
+            }
+        }
+    }
+
+    /// Starts a RangeStream in key order. The request's limit must not be negative: the result would be one unbounded
+    /// chunk.
+    pub async fn range_stream(
+        &self,
+        who: &Who,
+        request: &RangeRequest,
+        memory: Charge,
+    ) -> Result<RangeStream, Error> {
+        let node = &self.node;
+        if !request.serializable {
+            node.read_index().await?;
+        }
+        if request.revision > 0 {
+            // Counting the keys at an old revision takes about as long as a step.
+            memory.account().next_step().await;
+        }
+        let longest = node.0.max_request_bytes;
+        let mut chunks = node.machine().range_stream(who, request, longest)?;
+        let most = chunks.limit(BUDGET.capacity() / STREAM_FRACTION);
+        Ok(RangeStream {
+            node: node.clone(),
+            chunks,
+            most,
+            memory,
+        })
     }
 }

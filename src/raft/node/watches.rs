@@ -22,7 +22,7 @@ use kv_api::error::{ApiError, Error};
 use kv_api::kvpb;
 use kv_base::Uptime;
 
-use super::Node;
+use super::{Node, Store};
 use crate::peers::link::{Answer, Ask};
 
 /// The state of this member when a watch request arrived.
@@ -49,46 +49,6 @@ pub struct LeaderAnswer {
 }
 
 impl Node {
-    /// Captures this member's state for a watch request. Must be called as soon as the request has been read.
-    pub fn arrival(&self) -> Arrival {
-        Arrival {
-            at: self.clock().uptime(),
-            revision: self.0.state.applied.borrow().revision,
-            committed: self.0.log.committed(),
-        }
-    }
-
-    /// Returns the revision after which a watch without a start revision reports changes. This member has applied that
-    /// revision. Requests that share `known` must be passed in the order of their arrival.
-    pub async fn watch_start(&self, request: Arrival, known: &mut LeaderAnswer) -> i64 {
-        let (view, election) = (self.view(), self.timing().election);
-        // A member that was only paused finds its leader again soon. Otherwise create the watch at once, as etcd does.
-        let expects_leader = view.is_live || view.lost.is_some_and(|at| request.at < at + election);
-        if known.until < Some(request.at) && expects_leader && self.index_if_alone().is_none() {
-            let (shortly, start) = (self.timing().heartbeat / 2, self.clock().uptime());
-            let asked = self.ask_applied_before(request.at, shortly);
-            let asked = tokio::time::timeout(election, asked).await;
-            // An answer must be valid for at least as long as it took. Otherwise requests could arrive faster than they
-            // are served, and their delay would grow without limit.
-            let took = self.clock().uptime().saturating_sub(start);
-            known.until = Some(request.at + shortly.max(took));
-            known.applied = asked.ok().and_then(Result::ok).unwrap_or_default();
-        }
-        let (state, leader) = (self.state(), known.applied);
-        let index = leader.index.max(request.committed);
-        self.apply_within(self.timing().request(), index, &self.0.missed)
-            .await;
-        let own = state
-            .recent_changes
-            .last(|change| change.index <= request.committed);
-        let own = own.map_or(0, |last| last.revision).max(request.revision);
-        if state.index() >= leader.index {
-            own.max(leader.revision)
-        } else {
-            own
-        }
-    }
-
     /// Asks the leader how far it had applied the log shortly before the time `at`, at most `margin` earlier. The
     /// margin doubles on each retry.
     async fn ask_applied_before(
@@ -126,5 +86,48 @@ impl Node {
                 revision: last.revision,
             }),
         )
+    }
+}
+
+impl Store {
+    /// Captures this member's state for a watch request. Must be called as soon as the request has been read.
+    pub fn arrival(&self) -> Arrival {
+        Arrival {
+            at: self.node.clock().uptime(),
+            revision: self.node.0.state.applied.borrow().revision,
+            committed: self.node.0.log.committed(),
+        }
+    }
+
+    /// Returns the revision after which a watch without a start revision reports changes. This member has applied that
+    /// revision. Requests that share `known` must be passed in the order of their arrival.
+    pub async fn watch_start(&self, request: Arrival, known: &mut LeaderAnswer) -> i64 {
+        let node = &self.node;
+        let (view, election) = (node.view(), node.timing().election);
+        // A member that was only paused finds its leader again soon. Otherwise create the watch at once, as etcd does.
+        let expects_leader = view.is_live || view.lost.is_some_and(|at| request.at < at + election);
+        if known.until < Some(request.at) && expects_leader && node.index_if_alone().is_none() {
+            let (shortly, start) = (node.timing().heartbeat / 2, node.clock().uptime());
+            let asked = node.ask_applied_before(request.at, shortly);
+            let asked = tokio::time::timeout(election, asked).await;
+            // An answer must be valid for at least as long as it took. Otherwise requests could arrive faster than they
+            // are served, and their delay would grow without limit.
+            let took = node.clock().uptime().saturating_sub(start);
+            known.until = Some(request.at + shortly.max(took));
+            known.applied = asked.ok().and_then(Result::ok).unwrap_or_default();
+        }
+        let (state, leader) = (node.state(), known.applied);
+        let index = leader.index.max(request.committed);
+        node.apply_within(node.timing().request(), index, &node.0.missed)
+            .await;
+        let own = state
+            .recent_changes
+            .last(|change| change.index <= request.committed);
+        let own = own.map_or(0, |last| last.revision).max(request.revision);
+        if state.index() >= leader.index {
+            own.max(leader.revision)
+        } else {
+            own
+        }
     }
 }

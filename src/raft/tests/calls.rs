@@ -128,7 +128,7 @@ async fn forwarded_requests_are_read_while_many_wait_for_apply() {
 async fn a_watch_on_a_leader_that_is_behind_starts_after_what_was_committed() {
     let held = Arc::new(AtomicBool::new(false));
     while_behind(&held, async |node| {
-        let request = node.arrival();
+        let request = node.store().arrival();
         let committed = node.status().committed;
         let mut later = std::pin::pin!(node.propose(put("later", ""), Caller::default()));
         assert!((&mut later).now_or_never().is_none());

@@ -381,7 +381,7 @@ async fn watch_on_a_deposed_leader_reports_no_stale_events() {
     // the round trip that follows its request.
     until_heartbeats(&nodes[1], 10).await;
     net.1.lock().remove(&id(&former));
-    assert_eq!(watch_start(&former, former.arrival()).await, old);
+    assert_eq!(watch_start(&former, former.store().arrival()).await, old);
     for node in nodes.into_iter().chain([former]) {
         net.stop(node).await;
     }

@@ -9,7 +9,7 @@ async fn a_new_watch_reports_what_is_written_after_its_request() {
     let leads = leader(&nodes).await;
     put_at(&nodes[leads], "k", "old").await;
     until_equal(&nodes).await;
-    let requests: Vec<Arrival> = nodes.iter().map(Node::arrival).collect();
+    let requests: Vec<Arrival> = nodes.iter().map(|node| node.store().arrival()).collect();
     let written = put_at(&nodes[leads], "k", "new").await;
     // The watch is created late, when all members have already applied the write.
     until_equal(&nodes).await;
@@ -38,7 +38,7 @@ async fn new_watch_on_a_lagging_member_reports_no_stale_events() {
     // Prolong the partition, so that the write becomes old. A watch may report recent writes, and how recent depends on
     // the round trip that follows its request.
     until_heartbeats(&nodes[1 - leads], 10).await;
-    let request = lagging.arrival();
+    let request = lagging.store().arrival();
     assert!(request.revision() < old);
     net.1.lock().remove(&id);
     assert_eq!(watch_start(&lagging, request).await, old);
@@ -56,10 +56,10 @@ async fn member_without_a_leader_creates_watches_at_once() {
     for other in nodes {
         net.stop(other).await;
     }
-    let request = node.arrival();
+    let request = node.store().arrival();
     assert_eq!(watch_start(&node, request).await, request.revision());
     until("a watch does not wait", || {
-        let start = watch_start(&node, node.arrival()).now_or_never();
+        let start = watch_start(&node, node.store().arrival()).now_or_never();
         start.is_some_and(|start| start >= request.revision())
     })
     .await;

@@ -79,10 +79,7 @@ pub(crate) async fn user_change_password(
 }
 
 pub(crate) async fn status(call: &Call, _: AuthStatusRequest) -> Result<AuthStatusResponse> {
-    let node = &call.member.node;
-    let (enabled, auth_revision) = node
-        .query(|machine| (machine.auth.is_enabled(), machine.auth.revision()))
-        .await?;
+    let (enabled, auth_revision) = call.member.directory.status().await?;
     Ok(AuthStatusResponse {
         header: Some(call.member.header()),
         enabled,
@@ -94,22 +91,14 @@ pub(crate) async fn user_get(
     call: &Call,
     request: AuthUserGetRequest,
 ) -> Result<AuthUserGetResponse> {
-    let Call { member, who, .. } = call;
-    let roles = member
-        .node
-        .query(|machine| machine.user_get(who, &request.name))
-        .await??;
-    let header = Some(member.header());
+    let roles = call.member.directory.user(&call.who, &request.name).await?;
+    let header = Some(call.member.header());
     Ok(AuthUserGetResponse { header, roles })
 }
 
 pub(crate) async fn user_list(call: &Call, _: AuthUserListRequest) -> Result<AuthUserListResponse> {
-    let Call { member, who, .. } = call;
-    let users = member
-        .node
-        .query(|machine| machine.user_list(who))
-        .await??;
-    let header = Some(member.header());
+    let users = call.member.directory.users(&call.who).await?;
+    let header = Some(call.member.header());
     Ok(AuthUserListResponse { header, users })
 }
 
@@ -117,22 +106,14 @@ pub(crate) async fn role_get(
     call: &Call,
     request: AuthRoleGetRequest,
 ) -> Result<AuthRoleGetResponse> {
-    let Call { member, who, .. } = call;
-    let perm = member
-        .node
-        .query(|machine| machine.role_get(who, &request.role))
-        .await??;
-    let header = Some(member.header());
+    let perm = call.member.directory.role(&call.who, &request.role).await?;
+    let header = Some(call.member.header());
     Ok(AuthRoleGetResponse { header, perm })
 }
 
 pub(crate) async fn role_list(call: &Call, _: AuthRoleListRequest) -> Result<AuthRoleListResponse> {
-    let Call { member, who, .. } = call;
-    let roles = member
-        .node
-        .query(|machine| machine.role_list(who))
-        .await??;
-    let header = Some(member.header());
+    let roles = call.member.directory.roles(&call.who).await?;
+    let header = Some(call.member.header());
     Ok(AuthRoleListResponse { header, roles })
 }
 
@@ -144,10 +125,7 @@ pub(crate) async fn authenticate(
     let (member, AuthenticateRequest { name, password }) = (&call.member, request);
     let password = passwords::significant(password);
     let token = loop {
-        let secret = member
-            .node
-            .query(|machine| machine.auth.secret(&name))
-            .await??;
+        let secret = member.directory.secret(&name).await?;
         let (revision, client) = (secret.revision, call.account());
         if !member
             .logins
@@ -169,11 +147,10 @@ pub(crate) async fn authenticate(
 }
 
 async fn issue_token(call: &Call, name: String, revision: u64) -> Result<String, Error> {
-    let node = &call.member.node;
     match &call.member.logins.tokens {
         Tokens::Off => Err(ApiError::AuthFailed.into()),
         Tokens::Signed(jwt) => {
-            let (now, client) = (node.clock().wall_ms(), call.account());
+            let (now, client) = (call.member.admin.clock().wall_ms(), call.account());
             jwt.run(client, move |jwt| jwt.sign(&name, revision, now))
                 .await
         }
@@ -184,10 +161,8 @@ async fn issue_token(call: &Call, name: String, revision: u64) -> Result<String,
             };
             let simple_token = random_letters();
             let command = Command::Authenticate(kvpb::AuthenticateRequest { name, simple_token });
-            Ok(expect_reply!(
-                node.propose(command, caller).await?,
-                Authenticate
-            ))
+            let reply = call.member.store.propose(command, caller).await?;
+            Ok(expect_reply!(reply, Authenticate))
         }
     }
 }

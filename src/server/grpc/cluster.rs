@@ -29,7 +29,7 @@ fn trim(urls: &mut [String]) {
 
 /// Changes the membership and returns the new member list. The permission is checked only here, not at apply.
 async fn change(call: &Call, change: Change, new_id: u64) -> Result<Vec<Member>> {
-    call.member.allow_root(&call.who).await?;
+    call.member.directory.require_root(&call.who).await?;
     let removed = match &change {
         Change::Remove(request) => Some(request.id),
         _ => None,
@@ -39,9 +39,8 @@ async fn change(call: &Call, change: Change, new_id: u64) -> Result<Vec<Member>>
         new_id,
         ..MemberChange::default()
     };
-    let node = &call.member.node;
-    node.change_members(change).await?;
-    let mut members = node.query_local(|machine| machine.member_list());
+    call.member.admin.change_members(change).await?;
+    let mut members = call.member.admin.members();
     // A member that has removed itself is still in its own member list, so filter it out.
     members.retain(|member| Some(member.id) != removed);
     Ok(members)
@@ -50,7 +49,7 @@ async fn change(call: &Call, change: Change, new_id: u64) -> Result<Vec<Member>>
 pub(crate) async fn add(call: &Call, mut request: MemberAddRequest) -> Result<MemberAddResponse> {
     check_urls(&request.peer_ur_ls)?;
     trim(&mut request.peer_ur_ls);
-    let seconds = call.member.node.clock().wall_ms() / 1000;
+    let seconds = call.member.admin.clock().wall_ms() / 1000;
     let id = cluster::added_member_id(&request.peer_ur_ls, seconds);
     let members = change(call, Change::Add(request), id).await?;
     Ok(MemberAddResponse {
@@ -75,8 +74,7 @@ pub(crate) async fn update(
 ) -> Result<MemberUpdateResponse> {
     trim(&mut request.peer_ur_ls);
     if let Err(invalid) = check_urls(&request.peer_ur_ls) {
-        let node = &call.member.node;
-        node.query_local(|machine| machine.cluster.check_member(request.id).map(drop))?;
+        call.member.admin.cluster().check_member(request.id)?;
         return Err(invalid.into());
     }
     let members = change(call, Change::Update(request), 0).await?;
@@ -85,11 +83,10 @@ pub(crate) async fn update(
 }
 
 pub(crate) async fn list(call: &Call, request: MemberListRequest) -> Result<MemberListResponse> {
-    let node = &call.member.node;
     if request.linearizable {
-        node.read_index().await?;
+        call.member.admin.read_index().await?;
     }
-    let members = node.query_local(|machine| machine.member_list());
+    let members = call.member.admin.members();
     let header = Some(call.member.header_at(0));
     Ok(MemberListResponse { header, members })
 }

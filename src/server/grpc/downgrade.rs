@@ -14,11 +14,9 @@ pub(crate) async fn downgrade(
     call: &mut Call,
     request: DowngradeRequest,
 ) -> Result<DowngradeResponse> {
-    let state = call.member.node.query(|machine| {
-        let cluster = &machine.cluster;
-        (cluster.version().to_string(), cluster.downgrade().enabled)
-    });
-    let (current, active) = state.await?;
+    call.member.admin.read_index().await?;
+    let cluster = call.member.admin.cluster();
+    let (current, active) = (cluster.version().to_string(), cluster.downgrade().enabled);
     let action = DowngradeAction::try_from(request.action);
     let target = downgrade_target(&request.version, &current, active);
     let job = match action.map_err(|_| Unlisted::UnknownDowngradeAction)? {

@@ -7,7 +7,7 @@ use crate::call::Call;
 
 pub(crate) async fn origins(call: &Call, request: OriginsRequest) -> Result<OriginsResponse> {
     let (member, client) = (&call.member, call.account());
-    let found = member.node.origins(&call.who, &request.changes, client);
+    let found = member.store.origins(&call.who, &request.changes, client);
     let (origins, revision) = found.await?;
     let header = Some(member.header_at(revision));
     Ok(OriginsResponse { header, origins })
@@ -17,11 +17,9 @@ pub(crate) async fn revision_at(
     call: &Call,
     request: RevisionAtRequest,
 ) -> Result<RevisionAtResponse> {
-    let member = &call.member;
-    let moment = member
-        .node
-        .moment(&call.who, request.wall_time_ms, call.account())
-        .await?;
+    let (member, client) = (&call.member, call.account());
+    let moment = member.store.moment(&call.who, request.wall_time_ms, client);
+    let moment = moment.await?;
     Ok(RevisionAtResponse {
         header: Some(member.header_at(moment.newest)),
         revision: if moment.is_exact { moment.revision } else { 0 },

@@ -17,7 +17,6 @@ use kv_state::mvcc::Found;
 use prost::Message;
 
 use super::cluster::check_urls;
-use super::maintenance::wait_for_compaction;
 use super::{Result, expect_reply};
 use crate::call::Call;
 use crate::grpc::call_metrics::{Sizes, describe, log_stats, note_range};
@@ -57,13 +56,13 @@ pub(crate) async fn range(call: &mut Call, request: RangeRequest) -> Result<Enco
 
 async fn read(call: &mut Call, request: &RangeRequest) -> Result<Found, Error> {
     let member = &call.member;
-    if !request.serializable && member.node.is_learner() {
+    if !request.serializable && member.admin.is_learner() {
         return Err(ApiError::NotSupportedForLearner.into());
     }
     mvcc::check_range(request)?;
     let observe = |took, count| note_range(member, request, took, count);
     member
-        .node
+        .store
         .range(&call.who, request, &mut call.memory, observe)
         .await
 }
@@ -84,7 +83,7 @@ pub(crate) async fn range_stream(
     }
     let member = call.member;
     let chunks = member
-        .node
+        .store
         .range_stream(&call.who, &request, call.memory)
         .await?;
     let chunks = stream::try_unfold((member, Some(chunks)), |(member, chunks)| async move {
@@ -144,8 +143,8 @@ pub(crate) async fn txn(call: &mut Call, request: TxnRequest) -> Result<TxnRespo
         let _decoded = call
             .account()
             .try_charge(Kind::Requests, request.allocated_bytes())?;
-        let node = &call.member.node;
-        node.read_txn(&call.who, &request, &mut call.memory).await?
+        let (store, memory) = (&call.member.store, &mut call.memory);
+        store.read_txn(&call.who, &request, memory).await?
     } else {
         expect_reply!(call.submit(Command::Txn(request)).await?, Txn)
     };
@@ -169,10 +168,7 @@ pub(crate) async fn compact(
     if !member.config.keep_history.is_zero() {
         // Check the permission now: `--keep-history` may postpone the compaction, which then runs without a check.
         let command = Command::Compaction(request);
-        let check = member
-            .node
-            .query(|machine| machine.check_access(&call.who, &command));
-        check.await??;
+        member.directory.require_access(&call.who, &command).await?;
     }
     let Some(revision) = keep_history::limit(member, request.revision).await? else {
         let header = Some(member.header());
@@ -181,18 +177,17 @@ pub(crate) async fn compact(
     let is_lowered = revision < request.revision;
     request.revision = revision;
     let reply = call.submit(Command::Compaction(request)).await;
-    let node = &call.member.node;
+    let member = &call.member;
     let revision = match &reply {
         Ok(_) => Some(request.revision),
         // If the revision is already compacted, the request fails. With `physical`, it first waits until the compacted
         // records are deleted.
-        Err(Error::Api(ApiError::Compacted)) => {
-            Some(node.query_local(|machine| machine.store.compacted()))
-        }
+        Err(Error::Api(ApiError::Compacted)) => Some(member.store.compacted()),
         Err(_) => None,
     };
     if let Some(revision) = revision.filter(|_| request.physical) {
-        wait_for_compaction(call, revision).await?;
+        let client = call.account();
+        member.admin.wait_for_compaction(client, revision).await?;
     }
     match reply {
         // `--keep-history` lowered the revision, and another compaction has already reached it. Report success, because
@@ -257,7 +252,8 @@ mod tests {
             };
             let [account] = accounts(100 << 20);
             let (who, mut memory) = (Who::Anonymous, account.charge(Kind::Responses));
-            let mut pending = Box::pin(node.read_txn(&who, &request, &mut memory));
+            let store = node.store();
+            let mut pending = Box::pin(store.read_txn(&who, &request, &mut memory));
             assert!(pending.as_mut().now_or_never().is_none());
             assert!(account.used(Kind::Responses) >= 500_000);
             assert_eq!(pending.await.expect("readable").responses.len(), 2);
@@ -276,7 +272,8 @@ mod tests {
                 ..RangeRequest::default()
             };
             let (who, memory) = (Who::Anonymous, node.limits().memory.charge(Kind::Responses));
-            let mut pending = Box::pin(node.range_stream(&who, &request, memory));
+            let store = node.store();
+            let mut pending = Box::pin(store.range_stream(&who, &request, memory));
             assert!(pending.as_mut().now_or_never().is_none());
             assert!(pending.await.is_ok());
         })

@@ -10,7 +10,7 @@ use kv_net::flow::{Kind, convert};
 use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::{Inbound, renewals};
 use kv_runtime::task::{boxed, spawn};
-use kv_state::auth::{Access, Who};
+use kv_state::auth::Who;
 use kv_state::lease::LeaseId;
 use kv_state::machine::{Command, command};
 use tonic::Status;
@@ -59,21 +59,8 @@ pub(crate) async fn time_to_live(
     call: &mut Call,
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse> {
-    let node = &call.member.node;
-    // Check early too, because a client without permission must not reserve memory or cause requests to the leader.
-    let allowed = call.member.allow(|machine| {
-        if request.keys {
-            machine
-                .auth
-                .check_user(&call.who)
-                .and_then(|()| machine.check_lease(&call.who, Access::Read, LeaseId(request.id)))
-        } else {
-            machine.auth.check_user(&call.who)
-        }
-    });
-    allowed.await?;
-    let response = node.time_to_live(request, &mut call.memory).await?;
-    Ok(node.query_local(|machine| machine.check_lease_keys(&call.who, response))?)
+    let (store, memory) = (&call.member.store, &mut call.memory);
+    Ok(store.time_to_live(&call.who, request, memory).await?)
 }
 
 pub(crate) async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse> {
@@ -84,17 +71,14 @@ pub(crate) async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<Lease
         ..
     } = call;
     // Check the user first, because an anonymous client must not reserve memory.
-    member.allow(|machine| machine.auth.check_user(who)).await?;
-    let count = member.node.query_local(|machine| machine.lessor.len());
+    member.directory.allow_user(who).await?;
+    let count = member.store.lease_count();
     if memory.reserve(count * LISTED_BYTES, 0).is_err() {
         memory.retry().await?;
     }
     // A list that is sorted on this thread takes about as long as a step of a range read.
     memory.account().next_step().await;
-    let (leases, revision) = member
-        .node
-        .query_local(|machine| (machine.lease_leases(who), machine.store.revision()));
-    let leases = leases?;
+    let (leases, revision) = member.store.leases(who)?;
     let is_long = leases.len() >= LISTED_INLINE;
     let ids = convert(memory.account(), is_long, move || leases.ids()).await;
     Ok(LeaseLeasesResponse {
@@ -153,16 +137,8 @@ impl Renewals {
         let header = Some(member.header());
         let ttl = loop {
             let who = self.identify().await?;
-            // Read the auth epoch (the version of the users and roles) before the permission check, so that the check
-            // uses this epoch or a newer one.
-            let epoch = member.node.query_local(|machine| machine.auth.epoch());
-            member
-                .allow(|machine| machine.check_renewal(&who, id))
-                .await?;
-            match member.node.renew_for(id, Some(epoch), &who).await {
-                // The leader's newer users and roles deny it. Catch up, to find the reason.
-                Err(Error::Api(ApiError::AuthOldRevision)) => member.node.read_index().await?,
-                renewed => break renewed?,
+            if let Some(ttl) = member.store.renew(&who, id).await? {
+                break ttl;
             }
         };
         Ok(LeaseKeepAliveResponse {

@@ -31,9 +31,8 @@ use kv_net::flow::Account;
 use kv_net::rpc::shared_bytes::Joined;
 use kv_net::rpc::watch_frame;
 use kv_runtime::task;
-use kv_state::auth::Access;
 use kv_state::lease::LeaseId;
-use kv_state::machine::{Command, Machine};
+use kv_state::machine::Command;
 use kv_state::mvcc::Event;
 use parking_lot::MutexGuard;
 use prost::Message;
@@ -235,9 +234,7 @@ impl Attempt<'_> {
         // A call that will be denied must not count: it would keep the key of another user's cancelled call.
         let call = &self.client.call;
         let who = call.who.clone().without_expiry();
-        let allowed =
-            |machine: &Machine| machine.auth.check_keys(&who, Access::Write, &self.key, &[]);
-        let checked = call.member.allow(allowed).await;
+        let checked = call.member.directory.allow_write(&who, &self.key).await;
         checked.map_err(|error| without_code(error.into()))?;
         self.keys().at(&self.key).calls += 1;
         let mut outcome = match self.enqueue(name, value).await {
@@ -335,7 +332,7 @@ impl Attempt<'_> {
                 () = self.cancelled.cancelled() => return Err(ApiError::Canceled.into()),
                 () = self.client.call.member.stop.cancelled() => return Err(ApiError::Stopped.into()),
                 own = turn.wait_until_first() => own?,
-                error = self.client.call.member.node.stuck() => return Err(error.into()),
+                error = self.client.call.member.admin.stuck() => return Err(error.into()),
                 () = self.keep_alive() => RangeResponse::default(),
             };
             let kv = own.kvs.first().ok_or(Unlisted::SessionExpired)?;
@@ -356,14 +353,14 @@ impl Attempt<'_> {
     /// Keeps renewing the call's lease if the member granted it because the client gave none. Returns only when that
     /// lease has expired.
     async fn keep_alive(&self) {
-        let node = &self.client.call.member.node;
+        let store = &self.client.call.member.store;
         loop {
             if self.owns_lease {
                 tokio::time::sleep(RENEWAL).await;
             } else {
                 std::future::pending().await
             }
-            if let Ok(..=0) = node.renew(LeaseId(self.lease)).await {
+            if let Ok(..=0) = store.renew_own(LeaseId(self.lease)).await {
                 return;
             }
         }
@@ -462,7 +459,7 @@ impl Calls for LocalClient {
     async fn watch(&self, request: WatchCreateRequest) -> Result<LocalWatch, Status> {
         let (member, account) = (&self.call.member, self.call.account().clone());
         let (requests, responses) = member.hub.open(self.events.clone(), account).await?;
-        let now = member.node.query_local(|machine| machine.store.revision());
+        let now = member.store.revision();
         requests
             .create(request, Ok(self.call.who.clone().without_expiry()), now)
             .await?;

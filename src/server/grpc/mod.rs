@@ -29,11 +29,10 @@ use http::{HeaderMap, Request, Response};
 use kv_api::Answer;
 use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Detailed, Unlisted};
-use kv_net::flow::{Charge, Kind, SMALL_BYTES, Workers, call_bytes, convert};
+use kv_net::flow::{Charge, Kind, SMALL_BYTES, call_bytes, convert};
 use kv_net::rpc::head::{needs_leader, until};
 use kv_net::rpc::{Encoding, Method, Shape, head, message};
 use kv_net::{Remote, RequestBody, stream_methods};
-use kv_raft::Node;
 use kv_state::machine::follow;
 use kv_state::mvcc::txn;
 use parking_lot::Mutex;
@@ -42,7 +41,7 @@ use tonic::{Code, Status};
 
 use super::body::{Body, refuse, reply};
 use super::call::Call;
-use super::member::Member;
+use super::member::{Admin, Member};
 use crate::grpc::call_metrics::CallMetrics;
 use crate::grpc::ids::Ids;
 use crate::http::Http;
@@ -67,17 +66,14 @@ use expect_reply;
 /// The state that services keep between calls.
 pub(crate) struct Services {
     lease_ids: Ids,
-    /// The workers of [`maintenance::wait_for_engine`]. A defragmentation can occupy one for minutes.
-    engine_waits: Workers,
     /// The keys of lock and election queues. Locked while a call starts or ends, not while it waits.
     lock_keys: Mutex<lock_queue::Keys>,
 }
 
 impl Services {
-    pub(crate) fn new(node: &Node) -> Services {
+    pub(crate) fn new(admin: &Admin) -> Services {
         Services {
-            lease_ids: Ids::new(node.identity().member_id, node.clock().wall_ms()),
-            engine_waits: Workers::new(4),
+            lease_ids: Ids::new(admin.identity().member_id, admin.clock().wall_ms()),
             lock_keys: Mutex::default(),
         }
     }
@@ -203,7 +199,7 @@ impl Grpc {
         let deadline = timeout.map(|timeout| Instant::now() + timeout);
         let call = Call::new(member, remote, headers, deadline);
         let admit = || -> Result<Charge> {
-            if member.node.is_learner() && !method.is_for_learners() {
+            if member.admin.is_learner() && !method.is_for_learners() {
                 return Err(ApiError::NotSupportedForLearner.into());
             }
             call_metrics::note_version(headers, method.shape() == Shape::Unary)?;

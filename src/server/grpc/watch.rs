@@ -20,7 +20,7 @@ use kv_net::rpc::outbox::{BATCH_BYTES, Outbox};
 use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::watch_frame::Frame;
 use kv_net::rpc::{Inbound, request_bytes};
-use kv_raft::{Arrival, LeaderAnswer, Node};
+use kv_raft::{Arrival, LeaderAnswer, Store};
 use kv_runtime::task;
 use kv_state::auth::Who;
 use tokio::task::coop::unconstrained;
@@ -41,10 +41,10 @@ type Arrived = (Result<Option<WatchRequest>, Status>, Arrival, Charge);
 
 pub(crate) async fn watch(call: Call, inbound: Inbound<Received>) -> Result<Messages, Status> {
     let (member, account) = (call.member.clone(), call.account().clone());
-    let opened = member.node.arrival();
+    let opened = member.store.arrival();
     let (requests, responses) = member.hub.open(Some(account.clone()), account).await?;
     let remote = call.remote.clone();
-    let arrivals = Arrivals::new(inbound, &member.node, call.account(), opened);
+    let arrivals = Arrivals::new(inbound, &member.store, call.account(), opened);
     let watching = Watching {
         call,
         requests,
@@ -138,7 +138,7 @@ impl Watching {
                     let now = match request.start_revision {
                         // Box the future that finds the start revision, so that the future of a stream stays small.
                         0 => {
-                            Box::pin(self.call.member.node.watch_start(arrival, &mut leader)).await
+                            Box::pin(self.call.member.store.watch_start(arrival, &mut leader)).await
                         }
                         _ => arrival.revision(),
                     };
@@ -172,10 +172,8 @@ impl Watching {
     async fn identify(&self, request: &WatchCreateRequest) -> Result<Who, Error> {
         let member = &self.call.member;
         let who = member.identify(&self.call.credentials).await?;
-        // Create the copy of the key range inside the permission check. The copy is not charged to the memory budget,
-        // so it must not exist while this member catches up with the leader.
-        let allowed = member.allow(|machine| machine.watch(&who, &hub::range(request)).map(drop));
-        allowed.await?;
+        let range = || hub::range(request);
+        member.directory.allow_watch(&who, range).await?;
         Ok(who.without_expiry())
     }
 }
@@ -184,7 +182,7 @@ impl Watching {
 /// even if earlier requests are slow. While the client is short of memory, it reads one request at a time.
 struct Arrivals {
     inbound: Inbound<Received>,
-    node: Node,
+    store: Store,
     account: Arc<Account>,
     ahead: VecDeque<Arrived>,
     has_ended: bool,
@@ -195,13 +193,13 @@ impl Arrivals {
     /// time.
     fn new(
         inbound: Inbound<Received>,
-        node: &Node,
+        store: &Store,
         account: &Arc<Account>,
         opened: Arrival,
     ) -> Arrivals {
         let mut arrivals = Arrivals {
             inbound,
-            node: node.clone(),
+            store: store.clone(),
             account: account.clone(),
             ahead: VecDeque::new(),
             has_ended: false,
@@ -228,7 +226,7 @@ impl Arrivals {
                 charge.set(size_of::<Arrived>() + request_bytes(create));
             }
             self.has_ended = !matches!(message, Ok(Some(_)));
-            let arrival = arrival.unwrap_or_else(|| self.node.arrival());
+            let arrival = arrival.unwrap_or_else(|| self.store.arrival());
             self.ahead.push_back((message, arrival, charge));
         }
     }
@@ -288,6 +286,7 @@ mod tests {
     use kv_net::Remote;
     use kv_net::rpc::{Encoding, Method, message};
     use kv_net::testing::accounts;
+    use kv_raft::Node;
     use kv_state::auth::Caller;
     use kv_state::machine::Command;
     use tokio::sync::mpsc;
@@ -305,8 +304,13 @@ mod tests {
             let body = Received::new(body, Method::Watch);
             let remote = Remote::new("127.0.0.1:1".into());
             let inbound = Inbound::new(body, Encoding::Identity, 1 << 20, &remote);
-            let mut arrivals = Arrivals::new(inbound, node, &remote.account(), node.arrival());
-            let before = node.arrival().revision();
+            let mut arrivals = Arrivals::new(
+                inbound,
+                &node.store(),
+                &remote.account(),
+                node.store().arrival(),
+            );
+            let before = node.store().arrival().revision();
             let earlier = async {
                 // Five zero bytes are an empty gRPC message.
                 client.send(Bytes::from_static(&[0; 5])).expect("a stream");
@@ -323,7 +327,7 @@ mod tests {
             let (message, arrival, _) = arrivals.next().await;
             assert_eq!(message.expect("a message"), Some(WatchRequest::default()));
             assert_eq!(arrival.revision(), before);
-            assert!(node.arrival().revision() > before);
+            assert!(node.store().arrival().revision() > before);
         })
         .await;
     }
@@ -342,7 +346,7 @@ mod tests {
         let body = Received::new(Full::new(Bytes::from(sent.repeat(count))), Method::Watch);
         let remote = kv_net::testing::remote(memory);
         let inbound = Inbound::new(body, Encoding::Identity, 1 << 20, &remote);
-        Arrivals::new(inbound, node, memory, node.arrival())
+        Arrivals::new(inbound, &node.store(), memory, node.store().arrival())
     }
 
     #[tokio::test]
@@ -409,7 +413,10 @@ mod tests {
             let request = WatchRequest {
                 request_union: Some(RequestUnion::CreateRequest(create)),
             };
-            watching.pass(request, node.arrival()).await.expect("a hub");
+            watching
+                .pass(request, node.store().arrival())
+                .await
+                .expect("a hub");
             assert_eq!(memory.used(Kind::Watches), 0);
         })
         .await;

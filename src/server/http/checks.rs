@@ -131,17 +131,17 @@ async fn check(member: &Member, kind: &str, name: &str) -> Result<(), String> {
             Err("this member is starting and does not accept clients yet".to_string())
         }
         "data_corruption" => {
-            let corrupt = member.node.cluster().has_alarm(AlarmType::Corrupt);
+            let corrupt = member.admin.cluster().has_alarm(AlarmType::Corrupt);
             let raised = "alarm activated: CORRUPT".to_string();
             (!corrupt).then_some(()).ok_or(raised)
         }
         "linearizable_read" => {
             check_progress(member, false).map_err(|stall| stall.to_string())?;
-            let read = member.node.read_index().await;
+            let read = member.admin.read_index().await;
             read.map_err(|error| error.to_string())
         }
         "non_learner" => {
-            let learner = member.node.status().is_learner;
+            let learner = member.admin.status().is_learner;
             let refused = "not supported for learner".to_string();
             (!learner).then_some(()).ok_or(refused)
         }
@@ -152,7 +152,7 @@ async fn check(member: &Member, kind: &str, name: &str) -> Result<(), String> {
 /// Fails if the member is stalled. A serializable read does not need the log, so its check fails only if a thread is
 /// blocked.
 fn check_progress(member: &Member, is_serializable: bool) -> Result<(), Stall> {
-    match member.node.stall() {
+    match member.admin.stall() {
         Some(stall) if stall == Stall::Thread || !is_serializable => Err(stall),
         _ => Ok(()),
     }
@@ -172,7 +172,7 @@ pub(crate) async fn health(member: Option<&Member>, query: &str) -> Response<Bod
 
 async fn unhealthy_reason(member: Option<&Member>, query: &str) -> Option<String> {
     let excluded: Vec<&str> = parameters(query, "exclude").collect();
-    let alarms = member.map(|member| member.node.alarms());
+    let alarms = member.map(|member| member.directory.alarms());
     for alarm in alarms.unwrap_or_default() {
         let kind = match AlarmType::try_from(alarm.alarm) {
             Ok(AlarmType::Nospace) => "NOSPACE",
@@ -192,14 +192,14 @@ async fn unhealthy_reason(member: Option<&Member>, query: &str) -> Option<String
     if is_serializable {
         return None;
     }
-    if let Some(damage) = member.and_then(|member| member.node.tables().damage()) {
+    if let Some(damage) = member.and_then(|member| member.admin.damage()) {
         return Some(format!("DAMAGED:{damage}"));
     }
-    let Some(member) = member.filter(|member| member.node.has_leader()) else {
+    let Some(member) = member.filter(|member| member.admin.has_leader()) else {
         warn!("serving /health false; no leader");
         return Some("RAFT NO LEADER".to_string());
     };
-    let error = member.node.read_index().await.err()?;
+    let error = member.admin.read_index().await.err()?;
     warn!(error = %error, "serving /health false; the linearizable read failed");
     Some(format!("RANGE ERROR:{error}"))
 }

@@ -142,13 +142,7 @@ impl Http {
             .is_some_and(|name| !name.is_empty());
         let is_call =
             self.gateway.is_some() && (path.starts_with("/v3/") || path.starts_with("/v3beta/"));
-        if !is_named
-            || !is_call
-            || !self
-                .member
-                .node
-                .query_local(|machine| machine.auth.is_enabled())
-        {
+        if !is_named || !is_call || !self.member.directory.is_enabled() {
             return None;
         }
         let text = "CommonName of client sending a request against gateway will be ignored and not used as expected";
@@ -272,15 +266,9 @@ pub(crate) async fn pages(
 }
 
 fn version(member: &Member) -> Response<Body> {
-    let cluster = member
-        .cluster_version()
-        .unwrap_or_else(|| "not_decided".to_string());
-    let storage = member.node.query_local(|machine| machine.storage_version());
-    let storage = if storage.is_empty() {
-        "unknown"
-    } else {
-        &storage
-    };
+    let version = member.cluster_version();
+    let cluster = version.as_deref().unwrap_or("not_decided");
+    let storage = version.as_deref().unwrap_or("unknown");
     let text =
         format!(r#"{{"etcdserver":"{VERSION}","etcdcluster":"{cluster}","storage":"{storage}"}}"#);
     answer(StatusCode::OK, JSON, text)

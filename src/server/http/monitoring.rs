@@ -1,13 +1,11 @@
 //! Serves `/metrics` for Prometheus, and Go's expvar variables.
 
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use kv_api::etcdserverpb::AlarmType;
 use kv_base::metrics;
 use kv_net::flow::{Account, Workers};
-use kv_state::machine::Machine;
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -15,9 +13,6 @@ use super::super::body::Body;
 use super::super::member::Member;
 use super::{EXPOSITION, Http, answer};
 use crate::tasks::resource_usage;
-
-/// How long a scrape waits for the store. After that, the gauges of the store keep their last values.
-const LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Renders the metrics. It takes milliseconds.
 fn scrape(member: Option<&Member>, is_zipped: bool) -> Vec<u8> {
@@ -64,12 +59,12 @@ pub(crate) async fn metrics(
 impl Http {
     /// Go's expvar page.
     pub(super) fn variables(&self) -> Response<Body> {
-        let status = self.member.node.status();
+        let status = self.member.admin.status();
         let id = format!("{:x}", status.id);
         let leads = status.leader == status.id;
-        let progress = self.member.node.progress().into_iter();
+        let progress = self.member.admin.progress().into_iter();
         let progress = progress.map(|(id, matching)| {
-            let state = if self.member.node.peers().is_silent(id) {
+            let state = if self.member.admin.peers().is_silent(id) {
                 "StateProbe"
             } else {
                 "StateReplicate"
@@ -138,42 +133,27 @@ fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
 
 /// Updates the gauges that are computed only for a scrape.
 fn measure(member: &Member) {
-    metrics::TASKS.set(member.node.threads().tasks() as i64);
+    metrics::TASKS.set(member.admin.threads().tasks() as i64);
     member.tls.measure();
-    let status = member.node.status();
+    let status = member.admin.status();
     metrics::PROPOSALS_COMMITTED.set(status.committed as i64);
     metrics::PROPOSALS_APPLIED.set(status.applied as i64);
     metrics::HAS_LEADER.set(i64::from(status.leader != 0));
     metrics::IS_LEADER.set(i64::from(status.leader == status.id));
     metrics::IS_LEARNER.set(i64::from(status.is_learner));
-    let measure = |machine: &Machine| measure_store(member, machine);
-    member.node.try_query_local(LOCK_TIMEOUT, measure);
+    member.admin.measure();
     metrics::ALARMS.reset();
-    for alarm in member.node.alarms() {
+    for alarm in member.directory.alarms() {
         let member = format!("{:x}", alarm.member_id);
         let kind = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
         metrics::ALARMS.with_label_values(&[&member, kind]).set(1);
     }
     metrics::KNOWN_PEERS.reset();
-    for known in member.node.cluster().members() {
+    for known in member.admin.cluster().members() {
         let labels = [format!("{:x}", status.id), format!("{:x}", known.id)];
         let labels = [labels[0].as_str(), labels[1].as_str()];
         metrics::KNOWN_PEERS.with_label_values(&labels).set(1);
     }
-}
-
-fn measure_store(member: &Member, machine: &Machine) {
-    let store = &machine.store;
-    metrics::KEYS.set(store.live_keys() as i64);
-    metrics::CURRENT_REVISION.set(store.revision());
-    metrics::COMPACT_REVISION.set(store.compacted());
-    let (size, live) = member.sizes();
-    metrics::DB_SIZE.set(size as i64);
-    metrics::DB_SIZE_IN_USE.set(live as i64);
-    metrics::BUDGETS
-        .with_label_values(&["values"])
-        .set(store.cache_bytes() as f64);
-    metrics::STORE_WATCHERS.set(machine.v2.watchers() as i64);
 }
 
 fn gzip(text: &[u8]) -> Vec<u8> {

@@ -14,7 +14,7 @@ use kv_base::Fault;
 use kv_etcd_files::messages;
 use kv_net::rpc::Method;
 use kv_net::{Remote, RequestBody, Url};
-use kv_raft::{Identity, KnownMember, Node, Wire};
+use kv_raft::{Identity, KnownMember, Wire};
 use kv_runtime::task::Tracker;
 use kv_runtime::threads::run_on;
 use prost::Message;
@@ -24,7 +24,7 @@ use tracing::{debug, warn};
 use super::{JSON, TEXT, answer, error, method_not_allowed, not_found};
 use crate::body::Body;
 use crate::call::Credentials;
-use crate::member::Member;
+use crate::member::{Admin, Member};
 use crate::startup::peer_dialer::{ANY_MEMBER, CLUSTER_ID, FROM, OTHER_CLUSTER, PROTOCOL, TO};
 use crate::startup::{peer_dialer, repair};
 
@@ -42,7 +42,7 @@ pub(crate) async fn serve(
     if path == peer_dialer::PATH {
         return route(&member, request, &remote, &path).await;
     }
-    let main = member.node.threads().main.clone();
+    let main = member.admin.threads().main.clone();
     let routed = async move { route(&member, request, &remote, &path).await };
     run_on(&main, routed).await
 }
@@ -78,7 +78,7 @@ async fn route(
             if let Some(sender) = sender(&request) {
                 stop_if_founded_again(member, sender).await;
             }
-            accept_peer(&member.node, &member.peer_connections, request)
+            accept_peer(&member.admin, &member.peer_connections, request)
         }
         _ => {
             promote(
@@ -101,11 +101,11 @@ fn with_cluster(own: Identity, mut response: Response<Body>) -> Response<Body> {
 
 /// Serves `/members`. IDs are JSON numbers, and empty fields are omitted.
 fn members(member: &Member) -> Response<Body> {
-    let list = member.node.query_local(|machine| machine.member_list());
+    let list = member.admin.members();
     let rows = Vec::from_iter(list.iter().map(messages::Member::from));
     let text = format!("{}\n", json!(rows));
     let mut response = answer(StatusCode::OK, JSON, text);
-    let removed = Vec::from_iter(member.node.cluster().removed().map(|id| format!("{id:x}")));
+    let removed = Vec::from_iter(member.admin.cluster().removed().map(|id| format!("{id:x}")));
     let removed = HeaderValue::try_from(removed.join(",")).expect("hex digits and commas");
     response.headers_mut().insert(peer_dialer::REMOVED, removed);
     with_cluster(member.identity(), response)
@@ -129,7 +129,7 @@ async fn hash(member: &Member, request: Request<RequestBody>, remote: &Remote) -
     let Some(Some(revision)) = revision else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
-    match member.hash_kv(revision, &remote.account()).await {
+    match member.admin.hash_kv(revision, &remote.account()).await {
         Ok((hash, current)) => {
             let text = format!(
                 r#"{{"header":{{"revision":{current}}},"hash":{},"compact_revision":{},"hash_revision":{}}}"#,
@@ -146,11 +146,9 @@ async fn hash(member: &Member, request: Request<RequestBody>, remote: &Remote) -
 }
 
 async fn downgrade(member: &Member) -> Response<Body> {
-    let response = match member.node.read_index().await {
+    let response = match member.admin.read_index().await {
         Ok(()) => {
-            let enabled = member
-                .node
-                .query_local(|machine| machine.cluster.downgrade().enabled);
+            let enabled = member.admin.cluster().downgrade().enabled;
             let kind = HeaderValue::from_static("text/plain");
             answer(StatusCode::OK, kind, enabled.to_string())
         }
@@ -184,7 +182,7 @@ async fn stop_if_founded_again(member: &Member, (from, urls): (Identity, Vec<Url
     let own = member.identity();
     let Some(url) = urls
         .first()
-        .filter(|_| member.node.has_founded_without(from.member_id))
+        .filter(|_| member.admin.has_founded_without(from.member_id))
     else {
         return;
     };
@@ -195,7 +193,7 @@ async fn stop_if_founded_again(member: &Member, (from, urls): (Identity, Vec<Url
     };
     let found = repair::find(&member.config, &member.tls.dialer, &urls);
     if from.cluster_id == own.cluster_id || found.await.is_ok_and(has_run_there) {
-        member.node.end(&Fault::Outdated(format!(
+        member.admin.end(&Fault::Outdated(format!(
             "unknown member {:x} at {url} has connected with the ID of this cluster: this member was started without \
              its data, or with an older copy, while the others were unreachable. Its files are kept, and have the only \
              copy of the writes that it has accepted since",
@@ -209,19 +207,19 @@ async fn stop_if_founded_again(member: &Member, (from, urls): (Identity, Vec<Url
 /// A removed sender is accepted with any recipient ID, so that it learns of its removal. All members that it knows may
 /// have been replaced by new members at the same addresses.
 fn accept_peer(
-    node: &Node,
+    admin: &Arc<Admin>,
     peer_connections: &Tracker,
     request: Request<RequestBody>,
 ) -> Response<Body> {
-    let own = node.identity();
+    let own = admin.identity();
     if read_id(&request, CLUSTER_ID) != Some(own.cluster_id)
         && let Some(from) = read_id(&request, FROM)
     {
-        node.record_foreign(from);
+        admin.record_foreign(from);
     }
     let is_recipient = read_id(&request, TO) == Some(own.member_id);
-    let is_removed = |from| node.cluster().is_removed(from);
-    let here = node.clone();
+    let is_removed = |from| admin.cluster().is_removed(from);
+    let here = admin.clone();
     let serve = async move |from, wire| {
         if is_recipient {
             here.serve(from, wire).await
@@ -307,7 +305,7 @@ async fn lease(member: &Member, request: Request<RequestBody>, remote: &Remote) 
         epoch: None,
         user: None,
     };
-    match member.node.renew_here(&renewal).await {
+    match member.admin.renew_here(&renewal).await {
         Ok(response) if response.ttl > 0 => {
             let kind = HeaderValue::from_static("application/protobuf");
             answer(StatusCode::OK, kind, response.encode_to_vec())
@@ -329,7 +327,7 @@ async fn promote(member: &Member, headers: &HeaderMap, text: &str) -> Response<B
         let who = member
             .authorize(Method::MemberPromote, &credentials)
             .await?;
-        member.allow_root(&who).await
+        member.directory.require_root(&who).await
     };
     if let Err(refusal) = allowed.await {
         warn!(error = %refusal, "rejected a request to promote a learner");
@@ -341,7 +339,7 @@ async fn promote(member: &Member, headers: &HeaderMap, text: &str) -> Response<B
         change: Some(Change::Promote(MemberPromoteRequest { id })),
         ..MemberChange::default()
     };
-    let response = match member.node.change_members(change).await {
+    let response = match member.admin.change_members(change).await {
         Ok(()) => return members(member),
         Err(Error::Api(ApiError::MemberNotFound)) => {
             error(StatusCode::NOT_FOUND, "membership: ID not found")
@@ -441,7 +439,7 @@ mod tests {
             change(add, 77).await;
             change(Change::Remove(MemberRemoveRequest { id: 77 }), 0).await;
 
-            let there = node.clone();
+            let there = Admin::new(node.clone(), tokio::sync::watch::channel(0).1);
             let url =
                 listen(move |request| accept_peer(&there, &Tracker::default(), request)).await;
             let dialer = PeerDialer::default();

@@ -103,9 +103,9 @@ pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<Shut
     watched.get_or_init(|| node.clone());
     let (peer, metrics) = (sockets.peer, sockets.metrics);
     let running = Running::new(config, node, security, peer, metrics);
-    let member = running.member.clone();
+    let (member, node) = (running.member.clone(), running.node.clone());
     let ended = tokio::select! {
-        ending = wait_for_signal_or_removal(&mut signals, &member) => Ok(ending),
+        ending = wait_for_signal_or_removal(&mut signals, &member, &node) => Ok(ending),
         fault = running.serve(sockets.client, sockets.client_http) => Err(fault),
         fault = directories.restart_if_covered() => Err(fault),
     };
@@ -417,8 +417,11 @@ async fn start_member(
 }
 
 /// Waits for a signal, or until the cluster has removed this member.
-async fn wait_for_signal_or_removal(signals: &mut Signals, member: &Member) -> ShutdownCause {
-    let node = &member.node;
+async fn wait_for_signal_or_removal(
+    signals: &mut Signals,
+    member: &Member,
+    node: &Node,
+) -> ShutdownCause {
     let removed = async {
         node.removed().await;
         // If a new member with the same address has replaced this one, `rejoin` restarts the process and does not

@@ -2,12 +2,11 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kv_api::error::{ApiError, Error};
 use kv_base::Fault;
-use kv_net::flow::Workers;
 use kv_net::{Bound, Settings, Url};
 use kv_raft::Node;
 use kv_runtime::supervisor::{Group, Tasks};
@@ -18,7 +17,7 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::config::Config;
-use crate::grpc::{Grpc, Router, Services};
+use crate::grpc::{Grpc, Router};
 use crate::http::{Http, Surface};
 use crate::hub::{Hub, HubTask};
 use crate::logins::Logins;
@@ -47,6 +46,7 @@ pub(crate) struct Security {
 /// A member with its listeners and background tasks. Dropping it aborts them.
 pub(crate) struct Running {
     pub(crate) member: Arc<Member>,
+    pub(crate) node: Node,
     clients: Tasks,
     background: Tasks,
     peers: Tasks,
@@ -74,26 +74,11 @@ impl Running {
             background.spawn_graceful("traces", export);
             traces = Some(tracer);
         }
-        let member = Arc::new(Member {
-            traces,
-            config,
-            node: node.clone(),
-            hub,
-            tls: security.tls,
-            logins: security.logins,
-            services: Services::new(&node),
-            is_open: AtomicBool::new(false),
-            stop: clients.stop.clone(),
-            streams: Tracker::default(),
-            peer_connections: Tracker::default(),
-            allocated: AtomicU64::new(0),
-            allocated_by: AtomicU64::new(0),
-            postponed: Default::default(),
-            scans: Workers::new(2),
-            reclaimed: finished,
-        });
+        let stop = clients.stop.clone();
+        let member = Member::new(config, node.clone(), hub, security, traces, stop, finished);
         let running = Running {
-            member,
+            member: Arc::new(member),
+            node: node.clone(),
             clients,
             background,
             peers,
@@ -146,7 +131,7 @@ impl Running {
                 },
                 self.peers.stop.clone(),
             );
-            let thread = &self.member.node.threads().consensus;
+            let thread = &self.node.threads().consensus;
             self.peers
                 .spawn_graceful_on("peer listener", thread, listener_task(serve));
         }
@@ -166,7 +151,7 @@ impl Running {
                 },
                 self.member.stop.clone(),
             );
-            let thread = &self.member.node.threads().monitor;
+            let thread = &self.node.threads().monitor;
             self.clients
                 .spawn_graceful_on("metrics listener", thread, listener_task(serve));
         }
@@ -174,7 +159,7 @@ impl Running {
 
     /// Serves clients once the member is ready. Returns only when a task fails.
     pub(crate) async fn serve(&self, client: Vec<Bound>, client_http: Vec<Bound>) -> Fault {
-        let memory = monitor::watch_memory(self.member.node.clone(), self.background.stop.clone());
+        let memory = monitor::watch_memory(self.node.clone(), self.background.stop.clone());
         self.background.spawn_graceful("memory", memory);
         if let Err(fault) = self.prepare().await {
             return fault;
@@ -192,12 +177,12 @@ impl Running {
             corruption::check_at_start(&member).await?;
             monitor::defragment_at_start(&member).await;
             monitor::publish(&member).await;
-            let settled = tokio::time::timeout(VOTE_TIMEOUT, member.node.settled());
+            let settled = tokio::time::timeout(VOTE_TIMEOUT, self.node.settled());
             if settled.await.is_err() {
                 warn!("this member cannot vote yet; accepting clients anyway");
             }
             // Expire leases only while clients can renew them: from now until the shutdown begins.
-            member.node.restart_leases();
+            self.node.restart_leases();
             let leases = leases::run(member.clone(), member.stop.clone());
             self.background.spawn_graceful("leases", leases);
             Ok(())
@@ -210,7 +195,7 @@ impl Running {
 
     /// Returns when a task of the member has failed.
     pub(crate) async fn failed(&self) -> Fault {
-        self.member.node.supervisor().failed().await
+        self.node.supervisor().failed().await
     }
 
     fn serve_clients(&self, client: Vec<Bound>, client_http: Vec<Bound>) {
@@ -223,7 +208,7 @@ impl Running {
                 http: http.then(|| pages.clone()),
             })
         };
-        let threads = self.member.node.threads();
+        let threads = self.node.threads();
         let pool = kv_net::Pool::new(&threads.connections);
         let split = !client_http.is_empty();
         let listeners = [
@@ -275,7 +260,7 @@ impl Running {
     /// Transfers leadership, then stops the client listeners, the background tasks, the Raft node and the peer
     /// listeners.
     pub(crate) async fn stop(self) {
-        let (config, node) = (&self.member.config, &self.member.node);
+        let (config, node) = (&self.member.config, &self.node);
         let urls = |urls: &[Url]| raw(urls.iter().map(Url::to_string).collect::<Vec<_>>());
         let dir = config.data_dir.display().to_string();
         let peer_urls = urls(&config.advertise_peer);
@@ -311,7 +296,7 @@ impl Running {
 
     /// Transfers leadership to the best successor, so that clients need not wait for an election.
     async fn transfer_leadership(&self) {
-        let node = &self.member.node;
+        let node = &self.node;
         let id = format!("{:x}", self.member.identity().member_id);
         if node.cluster().voters().count() < 2 {
             info!(

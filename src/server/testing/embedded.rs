@@ -44,7 +44,7 @@ impl Embedded {
     }
 
     pub fn node(&self) -> &Node {
-        &self.running.member.node
+        &self.running.node
     }
 
     /// Waits until the member is ready for clients. Fails if one of its tasks fails first.

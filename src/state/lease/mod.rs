@@ -23,7 +23,7 @@ use kv_api::kvpb::LeaseRecord;
 use kv_base::tables::{Batch, Table, View};
 use kv_base::{Fault, Uptime, metrics, tables};
 use prost::Message;
-pub(crate) use table::Leases;
+pub use table::Leases;
 
 use crate::mvcc::deletion_bytes;
 

@@ -246,17 +246,11 @@ async fn get(
     account: &Arc<Account>,
 ) -> Result<Response<Body>, Refusal> {
     // Wait before the listing starts, because it keeps old nodes in memory. Its chunks never wait.
-    let bytes = member
-        .node
-        .query_local(|machine| machine.v2.read(path).map_or(SMALL_BYTES, str::len));
+    let bytes = member.store.v2_size(path).unwrap_or(SMALL_BYTES);
     if let Err(error) = account.charge(Kind::Responses).wait(bytes).await {
         return Ok(unavailable(error));
     }
-    let now_ms = member.node.clock().wall_ms();
-    let (listing, index) = member.node.query_local(|machine| {
-        let listing = machine.v2.get(path, recursive, now_ms);
-        listing.map(|listing| (listing, machine.v2.index()))
-    })?;
+    let (listing, index) = member.store.v2_get(path, recursive)?;
     let listing = listing.with_values_of_children(reads_children);
     let chunks = Chunks::new(listing.map(Some), account.clone());
     let body = chunks.body().await.expect("every piece has a text");
@@ -265,7 +259,7 @@ async fn get(
 
 /// A successful response with etcd's three index headers.
 fn respond(member: &Member, index: u64, body: Body) -> Response<Body> {
-    let status = member.node.status();
+    let status = member.admin.status();
     let mut response = answer(StatusCode::OK, JSON, Bytes::new());
     *response.body_mut() = body;
     let headers = response.headers_mut();
@@ -325,9 +319,7 @@ fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Bod
         QUEUED_EVENTS_ONCE
     });
     let sink = Box::new(move |event: &Arc<V2Event>| enqueue(&sender, &account, event));
-    let watch = member
-        .node
-        .query_local(|machine| machine.v2.watch(&watch_options, sink))?;
+    let watch = member.store.v2_watch(&watch_options, sink)?;
     let index = watch.index;
     let stopped = member.stop.clone().cancelled_owned();
     // The queue ends when the store drops the watcher, for example because the queue is full.
@@ -341,7 +333,7 @@ fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Bod
         let event = tokio::select! {
             biased;
             event = events.next() => Ok(event?),
-            _ = listener.member.node.stuck() => Err(ApiError::NoLeader),
+            _ = listener.member.admin.stuck() => Err(ApiError::NoLeader),
         };
         // If the event cannot be sent, abort the response. After a normal end, the client would wait again, and miss
         // it.

@@ -24,8 +24,7 @@ use kv_api::error::Error;
 use kv_api::kvpb::{V2Event, V2Request};
 use kv_net::flow::{Account, Kind};
 use kv_net::{Remote, RequestBody};
-use kv_state::auth::Caller;
-use kv_state::machine::{Command, Reply};
+use kv_state::machine::Reply;
 use kv_state::v2::store::path_bytes;
 use kv_state::v2::{Code, Refusal};
 use serde_json::json;
@@ -71,7 +70,7 @@ pub(crate) async fn route(
     let (page, rest) = rest.split_once('/').unwrap_or((rest, ""));
     // Permissions are checked only here, not when a write is applied. So this member needs the newest users and roles.
     if (!is_read || form::asks_for_quorum(request.uri().query().unwrap_or_default()))
-        && let Err(error) = member.node.read_index().await
+        && let Err(error) = member.admin.read_index().await
     {
         return match page {
             "keys" => keys::refuse(&raft_refusal(&error)),
@@ -100,14 +99,13 @@ pub(crate) async fn route(
 
 /// Returns true if v3 authentication is off, or if the client has its root role.
 async fn passes_v3(member: &Member, credentials: &Credentials) -> bool {
-    if !member.node.query_local(|machine| machine.auth.is_enabled()) {
+    if !member.directory.is_enabled() {
         return true;
     }
     let Ok(who) = member.identify(credentials).await else {
         return false;
     };
-    let allowed = member.allow(|machine| machine.auth.check_root(&who));
-    allowed.await.is_ok()
+    member.directory.allow_root(&who).await.is_ok()
 }
 
 /// Builds an error response in the format that all paths except `/v2/keys` use.
@@ -143,11 +141,8 @@ async fn propose_for(
         );
         return Err(Refusal::of_request(Code::InvalidField, cause));
     }
-    let (command, mut memory) = (Command::V2(request), account.charge(Kind::Responses));
-    let proposed = member
-        .node
-        .propose_for(command, Caller::member(), &mut memory);
-    match proposed.await {
+    let mut memory = account.charge(Kind::Responses);
+    match member.store.v2_write(request, &mut memory).await {
         Ok(Reply::V2(done)) => done,
         Ok(other) => unreachable!("unexpected reply to a v2 write: {other:?}"),
         Err(error) => Err(raft_refusal(&error)),

@@ -13,16 +13,11 @@ use crate::member::Member;
 pub(crate) const ENABLED_FILE: &str = "enabled";
 
 pub(crate) fn read(member: &Member, name: &str) -> Option<String> {
-    member
-        .node
-        .query_local(|machine| machine.v2.read(&auth_path(name)).map(str::to_string))
+    member.store.v2_value(&auth_path(name))
 }
 
 pub(crate) fn names(member: &Member, directory: &str) -> Vec<String> {
-    member
-        .node
-        .query_local(|machine| machine.v2.names(&auth_path(directory)))
-        .collect()
+    member.store.v2_names(&auth_path(directory))
 }
 
 pub(crate) fn is_enabled(member: &Member) -> bool {

@@ -20,7 +20,8 @@ use tracing::{info, warn};
 
 use super::keep_history;
 use crate::config::{Config, Retention};
-use crate::member::{Member, hash_page};
+use crate::member::Member;
+use crate::member::admin::hash_page;
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// Interval of auto compaction in revision mode, as in etcd.
@@ -127,7 +128,7 @@ async fn run_periodic(member: &Member, period: Duration) {
     let clock = member.node.clock();
     let mut schedule = Periodic::new(period, clock.uptime());
     loop {
-        schedule.sample(revision(member));
+        schedule.sample(member.store.revision());
         tokio::time::sleep(schedule.interval()).await;
         if !member.node.is_leader() {
             continue;
@@ -169,7 +170,7 @@ async fn run_revisions(member: &Member, keep: i64) {
         if !member.node.is_leader() {
             continue;
         }
-        let Some(revision) = schedule.due(revision(member)) else {
+        let Some(revision) = schedule.due(member.store.revision()) else {
             continue;
         };
         info!(
@@ -196,10 +197,6 @@ async fn run_revisions(member: &Member, keep: i64) {
             ),
         }
     }
-}
-
-fn revision(member: &Member) -> i64 {
-    member.node.query_local(|machine| machine.store.revision())
 }
 
 /// Proposes a compaction. Also succeeds if the store is already compacted at this or a later revision.

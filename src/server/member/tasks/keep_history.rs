@@ -76,7 +76,7 @@ pub(crate) async fn continue_postponed(member: &Member) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let revision = member.postponed.load(Ordering::Relaxed);
-        let compacted = member.node.query_local(|machine| machine.store.compacted());
+        let compacted = member.store.compacted();
         if revision <= compacted.max(0) {
             continue;
         }
@@ -96,7 +96,7 @@ pub(crate) async fn continue_postponed(member: &Member) {
 fn shortage(member: &Member) -> Option<&'static str> {
     let node = &member.node;
     let quota = member.config.quota.limit();
-    let mut alarms = node.alarms().into_iter();
+    let mut alarms = member.directory.alarms().into_iter();
     if quota.is_some_and(|quota| node.size() > quota / 4 * 3) {
         Some("the store uses 75 % of its quota; raise --quota-backend-bytes or shorten the period")
     } else if node.is_disk_low() || alarms.any(|alarm| alarm.alarm() == AlarmType::Nospace) {

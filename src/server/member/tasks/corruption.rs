@@ -99,7 +99,7 @@ pub(crate) async fn check_at_start(member: &Member) -> Result<(), Fault> {
         timeout = %text::format_duration(member.config.request_timeout()),
         "starting initial corruption check"
     );
-    let (own, _) = member.hash_newest().await?;
+    let (own, _) = member.admin.hash_newest().await?;
     let mut consistent = true;
     for (peer, reported) in fetch_peer_hashes(member, own.hash_revision).await {
         if reported.is_some_and(|reported| contradicts(reported, own)) {
@@ -172,10 +172,10 @@ async fn due(member: &Member, interval: Duration) {
 }
 
 async fn compare_now(member: &Member) -> Result<(), Error> {
-    let (before, _) = member.hash_newest().await?;
+    let (before, _) = member.admin.hash_newest().await?;
     let peers = fetch_peer_hashes(member, before.hash_revision).await;
     member.node.read_index().await?;
-    let (after, current) = member.hash_newest().await?;
+    let (after, current) = member.admin.hash_newest().await?;
     let own = member.identity().member_id;
     if let Some(id) = offender(own, (before, after, current), &peers) {
         warn!(

@@ -81,22 +81,15 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 /// Returns true if a downgrade is in progress and the check for its completion is enabled.
 fn is_downgrading(member: &Member) -> bool {
     let is_checked = !member.config.downgrade_check.is_zero();
-    is_checked
-        && member
-            .node
-            .query_local(|machine| machine.cluster.downgrade().enabled)
+    is_checked && member.node.cluster().downgrade().enabled
 }
 
 async fn update_version(member: &Member, may_wait: bool) -> Result<(), Error> {
     let own = member.identity().member_id;
-    let (current, target, ids) = member.node.query_local(|machine| {
-        let cluster = &machine.cluster;
-        let downgrade = cluster.downgrade();
-        let target = downgrade.enabled.then(|| read(&downgrade.target_version));
-        let ids: Vec<u64> = cluster.members().map(|member| member.id).collect();
-        (read(cluster.version()), target.flatten(), ids)
-    });
-    let versions = ids.into_iter().map(|id| {
+    let cluster = member.node.cluster();
+    let (current, downgrade) = (read(cluster.version()), cluster.downgrade());
+    let target = read(&downgrade.target_version).filter(|_| downgrade.enabled);
+    let versions = cluster.members().map(|known| known.id).map(|id| {
         if id == own {
             read(CLUSTER_VERSION)
         } else {
@@ -198,9 +191,7 @@ fn announce(member: &Member, last: &str, version: &str) {
     metrics::CLUSTER_VERSION
         .with_label_values(&[version])
         .set(1);
-    let downgrade = member
-        .node
-        .query_local(|machine| machine.cluster.downgrade());
+    let downgrade = member.node.cluster().downgrade();
     if downgrade.enabled && !last.is_empty() {
         info!(
             "target-version" = downgrade.target_version,

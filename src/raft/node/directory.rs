@@ -1,0 +1,122 @@
+//! [`Directory`], the handle for users, roles, permissions and alarms.
+//!
+//! A method `allow_…` checks this member's data first, and catches up with the leader only before it rejects a request. A
+//! method `require_…` always catches up, for operations that are not checked again when applied.
+
+use kv_api::KeyRange;
+use kv_api::authpb::Permission;
+use kv_api::error::{ApiError, Error};
+use kv_api::etcdserverpb::{AlarmMember, AlarmType};
+use kv_state::auth::{Access, Secret, Who, tokens};
+use kv_state::machine::{Command, Machine};
+
+use super::Node;
+
+/// Answers a service's questions about users and their permissions. Changes are commands for [`Store`](super::Store).
+pub struct Directory {
+    pub(super) node: Node,
+}
+
+impl Node {
+    pub fn directory(&self) -> Directory {
+        Directory { node: self.clone() }
+    }
+}
+
+impl Directory {
+    /// Returns true if authentication is enabled on this member.
+    pub fn is_enabled(&self) -> bool {
+        self.node.machine().auth.is_enabled()
+    }
+
+    /// Returns whether authentication is enabled, and the revision of the users and roles.
+    pub async fn status(&self) -> Result<(bool, u64), Error> {
+        let status = |machine: &Machine| (machine.auth.is_enabled(), machine.auth.revision());
+        self.node.query(status).await
+    }
+
+    /// The roles of a user.
+    pub async fn user(&self, who: &Who, name: &str) -> Result<Vec<String>, Error> {
+        self.read(|machine| machine.user_get(who, name)).await
+    }
+
+    pub async fn users(&self, who: &Who) -> Result<Vec<String>, Error> {
+        self.read(|machine| machine.user_list(who)).await
+    }
+
+    /// The permissions of a role.
+    pub async fn role(&self, who: &Who, name: &str) -> Result<Vec<Permission>, Error> {
+        self.read(|machine| machine.role_get(who, name)).await
+    }
+
+    pub async fn roles(&self, who: &Who) -> Result<Vec<String>, Error> {
+        self.read(|machine| machine.role_list(who)).await
+    }
+
+    /// The stored hash of a user's password.
+    pub async fn secret(&self, name: &str) -> Result<Secret, Error> {
+        self.node.query(|machine| machine.auth.secret(name)).await?
+    }
+
+    /// The user of a simple token. Another member may have issued it in an entry that is not applied here yet.
+    pub async fn bearer(&self, token: &str) -> Result<Option<Who>, Error> {
+        let find = |machine: &Machine| machine.auth.bearer(token, self.node.clock().uptime());
+        // Read the applied index before the token lookup, because the token's entry may be applied between the two.
+        let applied = self.node.applied().borrow().index;
+        let known = self.node.query_local(find);
+        if known.is_some() || tokens::index(token).is_none_or(|index| index < applied) {
+            return Ok(known);
+        }
+        self.node.query(find).await
+    }
+
+    /// Checks the root role on this member's data only. Returns true if authentication is enabled.
+    pub fn check_root(&self, who: &Who) -> Result<bool, ApiError> {
+        let auth = &self.node.machine().auth;
+        auth.check_root(who).map(|()| auth.is_enabled())
+    }
+
+    pub async fn allow_user(&self, who: &Who) -> Result<(), Error> {
+        let check = |machine: &Machine| machine.auth.check_user(who);
+        self.node.allow(check).await
+    }
+
+    pub async fn allow_root(&self, who: &Who) -> Result<(), Error> {
+        let check = |machine: &Machine| machine.auth.check_root(who);
+        self.node.allow(check).await
+    }
+
+    pub async fn allow_write(&self, who: &Who, key: &[u8]) -> Result<(), Error> {
+        let check = |machine: &Machine| machine.auth.check_keys(who, Access::Write, key, &[]);
+        self.node.allow(check).await
+    }
+
+    /// `range` creates the key range for each check. That copy is not charged to the memory budget, so it must not
+    /// exist while this member catches up with the leader.
+    pub async fn allow_watch(&self, who: &Who, range: impl Fn() -> KeyRange) -> Result<(), Error> {
+        let check = |machine: &Machine| machine.watch(who, &range()).map(drop);
+        self.node.allow(check).await
+    }
+
+    pub async fn require_root(&self, who: &Who) -> Result<(), Error> {
+        self.read(|machine| machine.auth.check_root(who)).await
+    }
+
+    pub async fn require_access(&self, who: &Who, command: &Command) -> Result<(), Error> {
+        let check = |machine: &Machine| machine.check_access(who, command);
+        self.read(check).await
+    }
+
+    /// Returns the active alarms of all members.
+    pub fn alarms(&self) -> Vec<AlarmMember> {
+        self.node.cluster().alarms(AlarmType::None as i32)
+    }
+
+    /// Runs a linearizable query that can fail.
+    async fn read<T>(
+        &self,
+        query: impl FnOnce(&Machine) -> Result<T, ApiError>,
+    ) -> Result<T, Error> {
+        Ok(self.node.query(query).await??)
+    }
+}

@@ -1,0 +1,169 @@
+//! The state shared by all services, endpoints and tasks of a running member.
+//!
+//! Services use the handles [`Store`], [`Directory`] and [`Admin`]. The [`Node`] behind them gives access to the state
+//! machine and the tables, so it is private to this module and its background [`tasks`].
+
+mod admin;
+pub(crate) mod export;
+pub(crate) mod tasks;
+
+use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64};
+use std::time::Duration;
+
+use kv_api::error::{ApiError, Error};
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_net::rpc::Method;
+use kv_raft::{Directory, Identity, Node, Store};
+use kv_runtime::task::Tracker;
+use kv_state::auth::Caller;
+use kv_state::machine::{Command, Reply};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+pub(crate) use self::admin::Admin;
+use super::config::Config;
+use super::grpc::Services;
+use super::hub::Hub;
+use super::logins::Logins;
+use super::startup::running::Security;
+use super::tls::Tls;
+use super::traces::Traces;
+
+pub(crate) struct Member {
+    pub(crate) config: Config,
+    node: Node,
+    pub(crate) store: Store,
+    pub(crate) directory: Directory,
+    pub(crate) admin: Arc<Admin>,
+    pub(crate) hub: Hub,
+    pub(crate) tls: Tls,
+    /// The sampler of call spans. `None` if distributed tracing is off.
+    pub(crate) traces: Option<Traces>,
+    pub(crate) logins: Logins,
+    pub(crate) services: Services,
+    /// True once the member has started to serve clients.
+    pub(crate) is_open: AtomicBool,
+    /// Cancelled at shutdown to close client connections.
+    pub(crate) stop: CancellationToken,
+    /// Tasks that serve a client stream or clean up after one. At shutdown, they end before the background tasks.
+    pub(crate) streams: Tracker,
+    /// Tasks that serve connections from other members. They end when the Raft node stops.
+    pub(crate) peer_connections: Tracker,
+    /// The highest revision whose compaction `--keep-history` has postponed.
+    postponed: AtomicI64,
+}
+
+impl Member {
+    pub(crate) fn new(
+        config: Config,
+        node: Node,
+        hub: Hub,
+        security: Security,
+        traces: Option<Traces>,
+        stop: CancellationToken,
+        reclaimed: watch::Receiver<i64>,
+    ) -> Member {
+        let admin = Admin::new(node.clone(), reclaimed);
+        Member {
+            config,
+            store: node.store(),
+            directory: node.directory(),
+            services: Services::new(&admin),
+            admin,
+            node,
+            hub,
+            tls: security.tls,
+            traces,
+            logins: security.logins,
+            is_open: AtomicBool::new(false),
+            stop,
+            streams: Tracker::default(),
+            peer_connections: Tracker::default(),
+            postponed: AtomicI64::new(0),
+        }
+    }
+
+    pub(crate) fn identity(&self) -> Identity {
+        self.node.identity()
+    }
+
+    /// Returns a response header with the store's current revision.
+    pub(crate) fn header(&self) -> ResponseHeader {
+        self.header_at(self.store.revision())
+    }
+
+    pub(crate) fn header_at(&self, revision: i64) -> ResponseHeader {
+        let identity = self.node.identity();
+        ResponseHeader {
+            cluster_id: identity.cluster_id,
+            member_id: identity.member_id,
+            revision,
+            raft_term: self.node.term(),
+            leader_id: self.header_leader_id(),
+        }
+    }
+
+    /// Returns the leader ID for response headers, or 0 if they omit it, as in etcd before 3.8.
+    pub(crate) fn header_leader_id(&self) -> u64 {
+        if self.config.leader_in_headers {
+            self.node.status().leader
+        } else {
+            0
+        }
+    }
+
+    /// Returns a header only if etcd 3.8 headers are enabled. Use it for responses that had no header before 3.8.
+    pub(crate) fn optional_header(&self) -> Option<ResponseHeader> {
+        self.config.leader_in_headers.then(|| self.header())
+    }
+
+    /// Fills in all fields of a response header except the revision.
+    pub(crate) fn fill_header(&self, header: &mut ResponseHeader) {
+        *header = self.header_at(header.revision);
+    }
+
+    /// Proposes a command with the member itself as the caller.
+    async fn propose(&self, command: Command) -> Result<Reply, Error> {
+        self.node.propose(command, Caller::member()).await
+    }
+
+    /// Returns true if this member can serve a call that requires a leader. A renewal is only forwarded, so it needs
+    /// neither this member's log nor its store.
+    pub(crate) fn has_leader_for(&self, method: Method) -> bool {
+        if method == Method::LeaseKeepAlive {
+            self.node.has_leader()
+        } else {
+            self.node.follows_leader()
+        }
+    }
+
+    /// Completes after three election timeouts in a row without a leader. Ends streams that require a leader.
+    pub(crate) fn leader_lost(
+        self: &Arc<Member>,
+        method: Method,
+    ) -> impl Future<Output = Status> + Send + use<> {
+        let member = self.clone();
+        async move {
+            let mut without = 0;
+            while without < 3 {
+                tokio::time::sleep(member.config.election.max(Duration::from_millis(1))).await;
+                without = if member.has_leader_for(method) {
+                    0
+                } else {
+                    without + 1
+                };
+            }
+            ApiError::NoLeader.into()
+        }
+    }
+
+    /// Returns the cluster version as `major.minor.0`, or `None` if it is not set yet.
+    pub(crate) fn cluster_version(&self) -> Option<String> {
+        let cluster = self.node.cluster();
+        let mut parts = cluster.version().split('.');
+        Some(format!("{}.{}.0", parts.next()?, parts.next()?))
+    }
+}
