@@ -136,7 +136,7 @@ impl Catalog for HeldCatalog {
         self.0.read()
     }
 
-    fn write(&self, record: &[u8]) -> tables::Result<()> {
+    fn write(&mut self, record: &[u8]) -> tables::Result<()> {
         let Held {
             flushes, is_stuck, ..
         } = &self.1;

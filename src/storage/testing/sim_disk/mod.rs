@@ -330,7 +330,7 @@ impl Catalog for FileCatalog {
         Ok(self.0.contents(&self.1.join("record")))
     }
 
-    fn write(&self, record: &[u8]) -> Result<()> {
+    fn write(&mut self, record: &[u8]) -> Result<()> {
         crate::disk::replace_file(&self.0, &self.1, "record", record)
     }
 }
