@@ -164,11 +164,21 @@ impl Directory {
         self.path.join(format!("{number:08}.{kind}"))
     }
 
+    /// Returns the bytes that a rewrite may write. The other half of the free space stays for the log.
+    fn room(&self) -> u64 {
+        // Some network file systems always report 0.
+        let free = self.disk.free(&self.path).filter(|(free, _)| *free > 0);
+        free.map_or(u64::MAX, |(free, _)| free / 2)
+    }
+
     /// Opens a file that the catalog lists with this `length`.
     fn open(&self, number: u32, kind: &str, length: u64) -> Result<(PathBuf, Arc<dyn File>)> {
         let path = self.path_of(number, kind);
         match self.disk.open(&path, false) {
-            Err(fault) if is_missing(&fault) => Err(damaged(&path, "it is missing")),
+            Err(fault) if is_missing(&fault) => Err(damaged(
+                &path,
+                "it is missing, or the catalog next to it is damaged",
+            )),
             Ok(file) if file.len()? < length => Err(damaged(&path, "it is truncated")),
             file => Ok((path, file?)),
         }
@@ -347,11 +357,7 @@ impl Files {
     /// Replaces some segments by one without their dead records. Returns false if no segment is due. The inner error
     /// says that the disk lacks the space; nothing has changed then.
     pub(super) fn rewrite(&mut self, which: Rewrite) -> Result<Result<bool>> {
-        // Half of the free space stays for the log. Some network file systems always report 0.
-        let free = self.directory.disk.free(&self.directory.path);
-        let room = free
-            .filter(|(free, _)| *free > 0)
-            .map_or(u64::MAX, |(free, _)| free / 2);
+        let room = self.directory.room();
         let is_due = |segment: &Segment, usage: Usage| match which {
             Rewrite::HalfDead => usage.is_half_dead(),
             Rewrite::Before(number) => usage.dead > 0 && segment.number < number,
@@ -385,31 +391,37 @@ impl Files {
         Ok(Ok(true))
     }
 
-    /// Drops the obsolete changes of the journal.
+    /// Drops the obsolete changes of the journal, if the disk has the space for a new one.
     pub(super) fn rewrite_journal(&mut self) -> Result<()> {
         let mut stored = Stored::clone(&self.stored);
-        stored.journal = Arc::new(self.shorten(&stored.journal)?);
+        stored.journal = self.shorten(stored.journal)?;
         self.publish(stored)
     }
 
-    fn shorten(&mut self, journal: &Journal) -> Result<Journal> {
+    fn shorten(&mut self, journal: Arc<Journal>) -> Result<Arc<Journal>> {
         let changes = Vec::from_iter(journal.rows()?.changes()).concat();
+        if changes.len() as u64 > self.directory.room() {
+            // Try again when the journal is a quarter longer.
+            self.journal_base = journal.length / 8 * 5;
+            return Ok(journal);
+        }
         self.journal_base = changes.len() as u64;
         let number = self.take_number();
-        self.directory.create_journal(number)?.append(&changes)
+        let shorter = self.directory.create_journal(number)?.append(&changes)?;
+        Ok(Arc::new(shorter))
     }
 
     /// Commits a changed history, whose segments are durable, and `changes` for the journal.
     fn commit(&mut self, history: History, mut changes: Vec<u8>, applied: u64) -> Result<()> {
         encode_blocks(&mut changes, &self.stored.history, &history);
-        let mut journal = self.stored.journal.append(&changes)?;
+        let mut journal = Arc::new(self.stored.journal.append(&changes)?);
         if journal.length > 2 * self.journal_base + self.min_file_bytes / 16 {
-            journal = self.shorten(&journal)?;
+            journal = self.shorten(journal)?;
         }
         self.publish(Stored {
             applied,
             history,
-            journal: Arc::new(journal),
+            journal,
             ..*self.stored
         })
     }

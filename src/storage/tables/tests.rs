@@ -425,6 +425,18 @@ fn a_defragmentation_without_disk_space_fails_and_changes_nothing() {
 }
 
 #[test]
+fn a_journal_that_does_not_fit_twice_is_not_rewritten() {
+    let disk = SimDisk::new(1);
+    let tables = open(&disk, lazy());
+    let mut batch = Batch::default();
+    batch.put(Table::V2, "large", vec![7; 100_000]);
+    disk.set_capacity(Some(150_000));
+    tables.write(batch, 1);
+    tables.defragment().unwrap();
+    assert!(!tables.has_ended() && bytes_on(&disk) < 101_000);
+}
+
+#[test]
 fn a_damaged_value_costs_no_other_record_and_can_be_deleted() {
     let disk = SimDisk::new(1);
     let tables = open(&disk, lazy());
@@ -516,7 +528,7 @@ fn damaged_files_give_an_error_that_names_them_and_never_wrong_data() {
             std::fs::write(place(file), bytes).unwrap();
         }
         let opened = try_open(RealDisk, copy.path(), lazy());
-        let is_catalog = victim.parent().unwrap().ends_with("catalog");
+        let is_catalog = victim.iter().any(|part| part == "catalog");
         match opened.and_then(|tables| Ok((tables.flushed(), contents(&tables)?))) {
             Ok((flushed, found)) => {
                 assert!(flushed == 30 || is_catalog, "{victim:?}");
