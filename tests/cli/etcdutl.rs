@@ -97,7 +97,6 @@ fn describe(data_dir: &Path) -> String {
     let vote = Vote::decode(found.vote.expect("a vote")).expect("a vote");
     let snap = data_dir.join("member/snap");
     let tables = Tables::open_offline(&snap).expect("sound tables");
-    tables.check().expect("sound tables");
     let machine = Machine::restore(&tables, &Options::default()).expect("sound tables");
     let mut sum = digest::Context::new(&digest::SHA256);
     for table in Table::ALL {

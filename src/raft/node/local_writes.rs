@@ -12,24 +12,22 @@ use kv_state::mvcc::{HashKv, Progress};
 use super::Node;
 
 impl Node {
-    /// Deletes one batch of at most `records` compacted records. Returns the progress, and the revision of the last
-    /// finished compaction.
-    pub fn reclaim_slice(&self, records: usize) -> (Progress, i64) {
+    /// Deletes one batch of at most `records` compacted records. Returns the progress, and the number of deletions.
+    pub fn reclaim_slice(&self, records: usize) -> (Progress, usize) {
         let mut machine = self.machine_mut();
         // Another thread may have filled the write buffer. Writing would then block with the lock held.
         if !self.tables().has_capacity() {
-            return (Progress::More, machine.store.compaction_finished());
+            return (Progress::More, 0);
         }
         let held = Instant::now();
         let (batch, progress) = machine.store.compact_at_most(records);
-        metrics::DB_COMPACTION_KEYS.inc_by(batch.writes.len() as u64);
+        let deleted = batch.writes.len();
+        metrics::DB_COMPACTION_KEYS.inc_by(deleted as u64);
         let applied = machine.applied().map_or(0, |applied| applied.index);
         // Write the batch before the lock is released, so that it stays in order with the writes of applied entries.
-        if !batch.is_empty() {
-            self.tables().write(batch, applied);
-        }
+        self.tables().write(batch, applied);
         metrics::INDEX_COMPACTION_PAUSE.observe(held.elapsed().as_secs_f64() * 1e3);
-        (progress, machine.store.compaction_finished())
+        (progress, deleted)
     }
 
     /// Stores the hash of a pending compaction, which members compare to detect corruption.

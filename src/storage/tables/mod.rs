@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_base::tables::{Batch, Budget, Pair, Records, Result, Table, View, pages};
+use kv_base::tables::{Batch, Budget, Pair, Records, Result, Table, View};
 use kv_base::{Fault, metrics};
 use kv_runtime::process_memory;
 use kv_runtime::worker::Worker;
@@ -204,11 +204,6 @@ impl Tables {
         self.waiting_bytes() >= capacity() / 4 * 3
     }
 
-    /// Returns true while the write buffer is at least half full. Background writes should then wait.
-    pub fn is_behind(&self) -> bool {
-        self.waiting_bytes() >= capacity() / 2
-    }
-
     /// The first damage that was found since startup.
     pub fn damage(&self) -> Option<&Fault> {
         self.shared.damage.get()
@@ -307,11 +302,6 @@ impl Tables {
             shared.waiting_bytes.store(0, Ordering::Relaxed);
             Ok(replaced)
         })
-    }
-
-    /// Reads all records, and verifies their checksums. The other tables were verified when they were opened.
-    pub fn check(&self) -> Result<()> {
-        pages(self, Table::Revisions).try_for_each(|page| page.map(drop))
     }
 
     /// Returns true after a failure or [`Tables::close`]. Nothing is flushed any more.

@@ -449,7 +449,7 @@ fn a_damaged_value_costs_no_other_record_and_can_be_deleted() {
         path.display()
     );
     assert_eq!(get(2).unwrap_err().to_string(), expected);
-    assert_eq!(tables.check().unwrap_err().to_string(), expected);
+    assert_eq!(contents(&tables).unwrap_err().to_string(), expected);
     assert_eq!(tables.damage().unwrap().to_string(), expected);
     tables.write(delete(1..2), 2);
     tables.write(put(5, "value 5"), 2);
@@ -458,7 +458,7 @@ fn a_damaged_value_costs_no_other_record_and_can_be_deleted() {
     assert_eq!(get(3).unwrap().unwrap(), "value 3");
     tables.write(delete(2..3), 3);
     tables.flush().unwrap();
-    tables.check().unwrap();
+    contents(&tables).unwrap();
 }
 
 #[test]

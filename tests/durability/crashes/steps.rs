@@ -94,7 +94,6 @@ fn writer() {
     let last = tables.flushed();
     let found = read(&tables).expect("sound tables");
     assert!(found == contents(last), "not all of generation {last}");
-    tables.check().expect("sound tables");
     println!("has {last}");
     // Wait until the parent process has set the number of disk operations before the power cut. It then closes stdin.
     std::io::read_to_string(std::io::stdin()).expect("an input that ends");

@@ -28,8 +28,9 @@ const HOUR: Duration = Duration::from_secs(3600);
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 /// Retry interval for deleting compacted records while a reader or the index checkpoint needs them.
 const HELD_RETRY: Duration = Duration::from_millis(50);
-/// Longest time that a batch of deletions waits for the storage engine to catch up with its writes.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
+/// After this many deletions, a compaction waits for a flush. The flush may read a block from disk for each of them, and
+/// the buffer must take all writes of clients meanwhile.
+const DELETIONS_PER_FLUSH: usize = 8192;
 /// The schedule of auto compaction in periodic mode, which keeps one period of history.
 ///
 /// The revision is sampled ten times per period, or per hour if that is shorter. The oldest sample in the window is the
@@ -263,10 +264,17 @@ async fn reclaim_all(
         let hash = remember_hash(node).await?;
         let start = Instant::now();
         let before = node.query_local(|machine| machine.store.compaction_finished());
+        let mut unflushed = 0;
         let finished = loop {
-            wait_for_engine(node).await;
+            if unflushed >= DELETIONS_PER_FLUSH || !node.tables().has_capacity() {
+                let tables = node.tables().clone();
+                blocking(move || tables.flush()).await?;
+                unflushed = 0;
+            }
             let slice = Instant::now();
-            let (progress, finished) = node.reclaim_slice(limits.records);
+            let (progress, deleted) = node.reclaim_slice(limits.records);
+            let finished = node.query_local(|machine| machine.store.compaction_finished());
+            unflushed += deleted;
             metrics::DB_COMPACTION_PAUSE.observe(slice.elapsed().as_secs_f64() * 1e3);
             reclaimed.send_replace(finished);
             match progress {
@@ -293,19 +301,6 @@ async fn reclaim_all(
     let finished = node.query_local(|machine| machine.store.compaction_finished());
     reclaimed.send_replace(finished);
     Ok(())
-}
-
-/// Waits for the storage engine to catch up, so that deleting compacted records does not delay writers. If the write
-/// buffer is not full, the wait has a timeout: compaction must also make progress under constant writes.
-async fn wait_for_engine(node: &Node) {
-    // Check for free space in the write buffer after every sleep, so that the caller's next write does not block on a
-    // full buffer.
-    let start = Instant::now();
-    while !node.tables().has_capacity()
-        || node.tables().is_behind() && start.elapsed() < CATCH_UP_TIMEOUT
-    {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
 }
 
 /// Computes and stores the hash that members compare for the next compaction, before that compaction deletes any
