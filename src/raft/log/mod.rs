@@ -593,8 +593,8 @@ impl RaftLogReader<Types> for LogStore {
         self.log.read(start..end, MESSAGE_BYTES).await
     }
 
-    /// Yields entries without their payloads. openraft uses this only for the state machine, and collects all committed
-    /// entries in memory, whatever their size. The apply task reads the payloads itself, in steps.
+    /// Yields entries without their proposals. openraft uses this only for the state machine, and collects all committed
+    /// entries in memory, whatever their size. The apply task reads the proposals itself, in steps.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -607,9 +607,10 @@ impl RaftLogReader<Types> for LogStore {
         let steps = stream::try_unfold((start, log), move |(next, log)| async move {
             let entries = log.read(next..end, MESSAGE_BYTES).await?;
             let next = next + entries.len() as u64;
-            let ids = entries
-                .into_iter()
-                .map(|entry| Ok(Entry::new(entry.log_id, Payload::default())));
+            let ids = entries.into_iter().map(|mut entry| {
+                entry.payload.batch = None;
+                Ok(entry)
+            });
             io::Result::Ok((ids.len() > 0).then(|| (stream::iter(ids), (next, log))))
         });
         steps.try_flatten()

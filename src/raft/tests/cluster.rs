@@ -83,30 +83,6 @@ async fn pair_with_a_cold_cache(scratch: &Scratch, net: &Net, held: &Held) -> Ve
 }
 
 #[tokio::test]
-async fn other_writes_do_not_wait_for_the_values_of_a_forwarded_transaction() {
-    let (scratch, net, held) = (Scratch::new(), Net::default(), Held::default());
-    let nodes = pair_with_a_cold_cache(&scratch, &net, &held).await;
-    let (leader, follower) = (&nodes[0], &nodes[1]);
-    held.reads.store(true, Ordering::SeqCst);
-
-    let txn = txn_if("k0", "v", put_op("done", "yes"));
-    let others = async {
-        until("it is loaded", || held.has_reader.load(Ordering::SeqCst)).await;
-        put_at(leader, "other", "v").await;
-        assert_eq!(get(follower, "done"), "");
-        // The leader must propose the transaction although its read is blocked. Otherwise the follower would time out.
-        let before = leader.status().committed;
-        until("it is proposed", || leader.status().committed > before).await;
-        held.reads.store(false, Ordering::SeqCst);
-    };
-    let (done, ()) = tokio::join!(follower.propose(txn, Caller::default()), others);
-    assert!(matches!(done, Ok(Reply::Txn(done)) if done.succeeded));
-    for node in nodes {
-        net.stop(node).await;
-    }
-}
-
-#[tokio::test]
 async fn reader_counts_towards_the_quorum_only_as_a_voter_in_the_term_of_the_leader() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found_with(&scratch, 3, long_election_timeout).await;

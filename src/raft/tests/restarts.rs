@@ -313,9 +313,15 @@ fn committed_entry_that_depends_on_a_damaged_record_stops_the_member() {
                 ..options.clone()
             };
             let (environment, reasons) = environment();
-            let _node = Node::start(options, environment).await;
-            until("it stops", || !reasons.lock().is_empty()).await;
-            assert!(reasons.lock()[0].contains("revision 22.0"), "{reasons:?}");
+            // The entry is applied during the start if its commit was saved, and otherwise after it.
+            let reason = match Node::start(options, environment).await {
+                Err(fault) => fault.to_string(),
+                Ok(_node) => {
+                    until("it stops", || !reasons.lock().is_empty()).await;
+                    reasons.lock()[0].clone()
+                }
+            };
+            assert!(reason.contains("revision 22.0"), "{reason}");
         });
     }
 }
