@@ -73,10 +73,13 @@ impl Disk for Held {
 
     fn open_catalog(&self, dir: &Path) -> tables::Result<Box<dyn Catalog>> {
         self.opener.get_or_init(|| std::thread::current().id());
-        Ok(Box::new(HeldCatalog(
-            RealDisk.open_catalog(dir)?,
-            self.clone(),
-        )))
+        let catalog = RealDisk.open_catalog(dir)?;
+        if dir.ends_with("db/catalog") {
+            Ok(Box::new(HeldCatalog(catalog, self.clone())))
+        } else {
+            // The tables are being created.
+            Ok(catalog)
+        }
     }
 
     fn lock(&self, dir: &Path) -> tables::Result<DirLock> {

@@ -2,7 +2,6 @@
 
 use std::task::Waker;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use kv_api::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, WatchResponse,
@@ -184,7 +183,7 @@ async fn damaged_revision_cancels_only_watchers_that_need_it() {
         compacted.expect("compacted");
         let mut damage = Batch::default();
         let key = record::first_key(2).to_vec();
-        damage.put(Table::Revisions, key, Bytes::new());
+        damage.delete(Table::Revisions, key);
         node.tables().write(damage, node.status().applied);
 
         let (hub, mut task) = Hub::new(node, 1 << 20, false);

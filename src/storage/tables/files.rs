@@ -24,7 +24,7 @@ use super::journal;
 use super::journal::Journal;
 use super::segment::{Appender, Block, Key, Segment, damaged, take_key};
 use crate::catalog::Catalog;
-use crate::disk::{Disk, File, is_missing, remove_if_there};
+use crate::disk::{Disk, File, is_bbolt, is_missing, remove_if_there};
 
 /// The directory of the tables. It has the name of etcd's database, so that the same paths work with `etcdutl`.
 pub(crate) const DB: &str = "db";
@@ -249,11 +249,7 @@ impl Files {
         }
         let catalog_dir = path.join(CATALOG);
         if !exists(&*disk, dir) {
-            return Err(Fault::WrongFiles(format!(
-                "{} is missing, so kv cannot read {}; put it back, or use another data directory",
-                catalog_dir.display(),
-                path.display()
-            )));
+            return Err(foreign(&*disk, &path));
         }
         // The last process may have ended between renaming the directory and syncing that.
         disk.sync_dir(dir)?;
@@ -461,6 +457,24 @@ fn create(disk: &Arc<dyn Disk>, dir: &Path) -> Result<()> {
     disk.open_catalog(&path.join(CATALOG))?
         .write(&stored.encode(1))?;
     disk.rename(&path, &dir.join(DB))
+}
+
+/// Returns the error for a `db` without a catalog.
+fn foreign(disk: &dyn Disk, db: &Path) -> Fault {
+    let mut head = [0; 20];
+    let read = disk
+        .open(db, false)
+        .and_then(|file| file.read_at(&mut head, 0));
+    let db = db.display();
+    if read.is_ok() && is_bbolt(&head) {
+        return Fault::Unsupported(format!(
+            "{db} is an etcd database (bbolt), which kv does not change: import it first, with `kv server` or \
+             `kv utl snapshot restore`"
+        ));
+    }
+    Fault::WrongFiles(format!(
+        "{db}/{CATALOG} is missing, so kv cannot read {db}; put it back, or use another data directory"
+    ))
 }
 
 /// Checks a record of the catalog in `dir`, and returns it without its format and its checksum.

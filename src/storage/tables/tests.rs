@@ -208,7 +208,7 @@ fn reads_return_what_a_map_returns() {
 fn a_reader_never_misses_a_record_that_is_being_moved() {
     let dir = tempfile::tempdir().unwrap();
     let tables = try_open(RealDisk, dir.path(), eager()).unwrap();
-    (0..2000).for_each(|revision| tables.write(put(revision, revision.to_string().repeat(50)), 1));
+    (1..=2000).for_each(|revision| tables.write(put(revision, revision.to_string().repeat(50)), 1));
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             for rest in 1..10 {
@@ -217,7 +217,7 @@ fn a_reader_never_misses_a_record_that_is_being_moved() {
             }
         });
         while !writer.is_finished() {
-            let revision = fastrand::u64(..200) * 10;
+            let revision = fastrand::u64(1..200) * 10;
             let found = tables.get(Table::Revisions, &key(revision)).unwrap();
             assert_eq!(found.unwrap(), revision.to_string().repeat(50));
         }
@@ -414,7 +414,7 @@ fn the_journal_does_not_grow_with_overwrites() {
 fn a_defragmentation_without_disk_space_fails_and_changes_nothing() {
     let disk = SimDisk::new(1);
     let tables = open(&disk, lazy());
-    (0..60).for_each(|revision| tables.write(put(revision, vec![7; 200]), 1));
+    (1..60).for_each(|revision| tables.write(put(revision, vec![7; 200]), 1));
     tables.flush().unwrap();
     tables.write(delete(0..5), 2);
     disk.set_capacity(Some(bytes_on(&disk) + 2000));

@@ -84,6 +84,8 @@ impl Node {
         if !self.lengths.is_empty() {
             self.durable.clone_from(&self.bytes);
         }
+        // A failed sync may have lost the length.
+        self.durable.resize(self.bytes.len(), 0);
         for sector in self.dirty.keys() {
             let from = sector * SECTOR;
             let to = (from + SECTOR).min(self.bytes.len());
