@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 pub(crate) use kv_api::kvpb::peer_request::Ask;
 pub(crate) use kv_api::kvpb::peer_response::Answer;
-use kv_api::kvpb::{PeerRequest, PeerResponse};
+use kv_api::kvpb::{Hello, PeerRequest, PeerResponse};
 use kv_base::metrics;
 use kv_runtime::supervisor::Tasks;
 use openraft::base::BoxFuture;
@@ -172,6 +172,23 @@ impl Links {
     /// Opens a connection that belongs to no link.
     pub(crate) fn open(&self, to: u64) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
         self.connect.open(self.own, to, Lane::Control)
+    }
+
+    /// Returns the ID of the member that responds at the address of member `id`. The request is sent as `sender`, which
+    /// must be an ID that no founding member knows. Otherwise a waiting founder would count the sender as a co-founder,
+    /// and start a cluster.
+    pub(crate) async fn member_at_address(&self, id: u64, sender: u64) -> Option<u64> {
+        let sender = Identity {
+            member_id: sender,
+            ..self.own
+        };
+        let opening = self.connect.open(sender, id, Lane::Hello);
+        let hello = Ask::Hello(Hello { non_founder: false });
+        let asked = async { ask_once(opening.await?, hello).await };
+        match tokio::time::timeout(self.timeout, asked).await {
+            Ok(Ok(Answer::Greeting(greeting))) => Some(greeting.member_id),
+            _ => None,
+        }
     }
 
     fn create(&self, to: u64, lane: Lane, timeout: Duration) -> Link {

@@ -217,8 +217,8 @@ impl Repair {
         (!founds && !has_data).then_some(own)
     }
 
-    /// Called when the cluster has removed this member. Returns true if the cluster has another member at its address.
-    /// The next start then joins as that member. The leader refuses that while the member runs elsewhere.
+    /// Called when the cluster has removed this member. Returns true if the cluster has another member at its address,
+    /// and that address leads to this process. The next start then joins as that member.
     pub async fn can_rejoin(&self, node: &Node, find: &Find<'_>) -> bool {
         let own = node.identity();
         for _ in 0..LAG_ATTEMPTS {
@@ -226,9 +226,10 @@ impl Repair {
                 // The responding member still reports this member's old identity, so it has not applied the removal
                 // yet. Ask again.
                 Ok(known) if known.own == own => tokio::time::sleep(RETRY_PAUSE).await,
-                Ok(_) => {
+                Ok(known) => {
                     let (now, reason) = (node.clock().wall_ms(), newcomer::removed_message());
-                    return self.write(REMOVED, now, &reason).is_ok();
+                    return address_is_ours(node, &known).await
+                        && self.write(REMOVED, now, &reason).is_ok();
                 }
                 Err(_) => return false,
             }
@@ -299,6 +300,19 @@ impl Repair {
         }
         self.clear()
     }
+}
+
+/// Checks whether this process is reachable at the peer address of the `known` member. Returns false only if a
+/// different member responds there.
+async fn address_is_ours(node: &Node, known: &KnownMember) -> bool {
+    let (own, id) = (node.identity().member_id, known.own.member_id);
+    for (member, urls) in &known.members {
+        if *member == id {
+            node.links().learn(id, urls);
+        }
+    }
+    let there = node.links().member_at_address(id, own).await;
+    there.is_none_or(|there| there == own)
 }
 
 /// Waits until another member answers.

@@ -5,6 +5,7 @@ use kv_storage::wal;
 use kv_storage::wal::Wal;
 
 use super::*;
+use crate::peers::link::Links;
 use crate::repair::{Joining, Receive, Repair};
 use crate::start::newcomer::Find;
 
@@ -324,6 +325,26 @@ async fn member_that_lost_its_log_needs_a_quorum_of_the_others_to_rejoin() {
             net.stop(node).await;
         }
     }
+}
+
+/// If the address check of a removed member counted as a waiting founder, two of three founders would seem to be waiting. They would
+/// then found a second cluster.
+#[tokio::test(start_paused = true)]
+async fn address_check_does_not_count_as_a_waiting_founder() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let plan = founder(&scratch, 1, 3).initial.plan();
+    let links = Links::new(
+        plan.expect("valid flags").identity,
+        Arc::new(|_, _, _| {}),
+        Arc::new(net.clone()),
+        Duration::from_secs(1),
+        Supervisor::new(Threads::current()).group(Group::Node),
+    );
+    let waiting = net.newcomer(&founder(&scratch, 2, 3));
+    let id = waiting.identity().member_id;
+    assert_eq!(links.member_at_address(id, 77).await, Some(id));
+    let found = waiting.found(&find_none).await;
+    assert_eq!(found, Ok(InitialState::Existing(None)), "a cluster exists");
 }
 
 #[tokio::test(start_paused = true)]
