@@ -64,7 +64,7 @@ impl Stopped {
         })
     }
 
-    /// Returns the state after the last entry of the log, its tables, and about how many bytes they have.
+    /// Returns the state after the last entry of the log, its revisions, and about how many bytes its tables have.
     pub fn load(&self) -> Result<(Machine, impl View + use<>, u64), Fault> {
         let snap = &self.dir.snap;
         let was_replaced = successor::recover(&RealDisk, snap)?;
@@ -82,7 +82,10 @@ impl Stopped {
             was_replaced,
             term_at,
         )?;
-        let view = Overlay::new(tables)?;
+        let view = Overlay {
+            stored: tables,
+            memory: Memory::new(),
+        };
         let next = |machine: &Machine| machine.applied().map_or(0, |applied| applied.index + 1);
         while next(&machine) <= self.last.index {
             for record in self.read(next(&machine))? {
@@ -126,34 +129,17 @@ fn apply(machine: &mut Machine, view: &dyn View, record: &wal::Entry) -> Result<
     Ok(machine.apply(context, batch.proposals(), values)?.writes)
 }
 
-/// A writable view of a stopped member's tables that changes nothing on disk. Revisions are read from disk, followed by
-/// the newer ones in memory. All other tables are copied into memory.
+/// A writable view of a stopped member's revisions that changes nothing on disk. They are read from disk, followed by
+/// the newer ones in memory. The other tables are not available: the state machine holds their content.
 struct Overlay {
     stored: Tables,
     memory: Memory,
 }
 
-impl Overlay {
-    fn new(stored: Tables) -> Result<Overlay, Fault> {
-        let mut copy = Batch::default();
-        for table in Table::ALL
-            .into_iter()
-            .filter(|table| *table != Table::Revisions)
-        {
-            for (key, value) in tables::whole_table(&stored, table)? {
-                copy.put(table, key, value);
-            }
-        }
-        let memory = Memory::new();
-        memory.commit(&copy);
-        Ok(Overlay { stored, memory })
-    }
-}
-
 impl View for Overlay {
     fn get(&self, table: Table, key: &[u8]) -> tables::Result<Option<Bytes>> {
         match self.memory.get(table, key)? {
-            None if table == Table::Revisions => self.stored.get(table, key),
+            None => self.stored.get(table, key),
             found => Ok(found),
         }
     }
@@ -165,10 +151,8 @@ impl View for Overlay {
         to: Option<&[u8]>,
         mut budget: Budget,
     ) -> tables::Result<Vec<Pair>> {
-        let mut pairs = match table {
-            Table::Revisions => self.stored.scan_page(table, from, to, budget)?,
-            _ => Vec::new(),
-        };
+        debug_assert_eq!(table, Table::Revisions);
+        let mut pairs = self.stored.scan_page(table, from, to, budget)?;
         pairs
             .iter()
             .for_each(|(key, value)| budget.spend(key, value));
