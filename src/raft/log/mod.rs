@@ -266,22 +266,12 @@ impl Log {
         ends_before
     }
 
-    /// Returns the log ID that the next entry would have if it reused the term of the last entry. If the log ends
-    /// before `applied`, it is purged up to `applied` first.
-    pub(crate) fn next_after(&self, applied: Option<LogId>) -> LogId {
-        if let Some(applied) = applied {
-            self.advance_to(applied);
-        }
+    /// Appends a membership with only member `id`, and blocks until it is durable. The entry reuses the term of the
+    /// last entry. Call after [`Log::advance_to`], and before openraft starts.
+    pub(crate) fn force_membership(&self, id: u64, peer: Peer) -> Result<(), Fault> {
         let (last, _) = self.bounds();
         let (term, index) = last.map_or((0, 0), |last| (entry::term(&last), last.index() + 1));
-        entry::log_id(term, index)
-    }
-
-    /// Appends a membership with only member `id`, and blocks until it is durable. Call before openraft starts.
-    ///
-    /// `at` is the result of [`Log::next_after`].
-    pub(crate) fn force_membership(&self, at: LogId, id: u64, peer: Peer) -> Result<(), Fault> {
-        let entry = sole_member(at, id, peer)?;
+        let entry = sole_member(entry::log_id(term, index), id, peer)?;
         // The channel needs no limit, because the callback runs once.
         let (done, written) = std::sync::mpsc::channel();
         let done = Box::new(move |result: Result<(), Arc<Fault>>| {

@@ -360,8 +360,8 @@ async fn forced_membership_follows_the_last_applied_entry() {
         (log_id(1, 5), log_id(1, 10)),
         (log_id(2, 50), log_id(2, 51)),
     ] {
-        let at = store.log.next_after(Some(applied));
-        let forced = store.log.force_membership(at, 1, Peer::default());
+        store.log.advance_to(applied);
+        let forced = store.log.force_membership(1, Peer::default());
         forced.expect("no disk error");
         assert_eq!(store.log.bounds().0, Some(expected));
     }

@@ -173,10 +173,7 @@ impl Opened {
             "commit-index" = self.log.last_index(),
             "forcing restart member"
         );
-        let applied = self.state.machine.read().applied();
-        let applied = applied.as_ref().map(entry::log_id_from);
-        let at = self.log.next_after(applied);
-        self.log.force_membership(at, own, peer)
+        self.log.force_membership(own, peer)
     }
 }
 
