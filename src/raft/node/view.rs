@@ -231,9 +231,15 @@ impl Node {
         self.0.state.tables.size()
     }
 
-    /// Returns true if the data has grown from `before` bytes towards the quota, while a compaction waits.
+    /// Returns true if a compaction must no longer wait for a snapshot transfer. A compaction is urgent once the data
+    /// has grown by three quarters of the quota that was free when the transfer began. `before` is the size of the data
+    /// at that time.
     pub fn has_urgent_compaction(&self, before: u64) -> bool {
-        self.tables().live() > before && self.0.state.urgent_compaction(before).is_some()
+        let growth = self.tables().live().saturating_sub(before);
+        growth > 0 && {
+            let (size, machine) = (self.size(), self.machine());
+            machine.is_over_quota(growth / 3, size) && machine.store.is_reclaiming()
+        }
     }
 
     /// Returns the match index of each member. Empty unless this member leads.

@@ -142,17 +142,4 @@ impl State {
     pub(crate) fn cluster(&self) -> Guard<Arc<Cluster>> {
         self.cluster.load()
     }
-
-    /// Returns the revision of a compaction that must no longer wait for a snapshot transfer. A compaction is urgent
-    /// once the data has grown by three quarters of the quota that was free when the transfer began. `before` is the
-    /// size of the data at that time.
-    pub(crate) fn urgent_compaction(&self, before: u64) -> Option<i64> {
-        let (growth, size) = (
-            self.tables.live().saturating_sub(before),
-            self.tables.size(),
-        );
-        let machine = self.machine.read();
-        let is_urgent = machine.is_over_quota(growth / 3, size);
-        (is_urgent && machine.store.is_reclaiming()).then(|| machine.store.compacted())
-    }
 }
