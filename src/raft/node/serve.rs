@@ -200,11 +200,15 @@ impl Node {
     }
 }
 
-fn refuse(reason: impl ToString) -> Answer {
-    Answer::Refusal(Refusal {
+fn refusal(reason: impl ToString) -> Refusal {
+    Refusal {
         reason: reason.to_string(),
         ..Refusal::default()
-    })
+    }
+}
+
+fn refuse(reason: impl ToString) -> Answer {
+    Answer::Refusal(refusal(reason))
 }
 
 impl Drop for Connection {
@@ -240,9 +244,8 @@ impl Connection {
                 Answer::Refusal(refusal)
             }
             _ if self.is_removed() && !hands_over => Answer::Refusal(Refusal {
-                reason: "the member has been permanently removed from the cluster".into(),
                 removed: true,
-                ..Refusal::default()
+                ..refusal("the member has been permanently removed from the cluster")
             }),
             Some(ask) => self.answer(ask).await.unwrap_or_else(|error| match error {
                 Error::Fault(fault) => {
@@ -250,9 +253,8 @@ impl Connection {
                         .with_label_values(&[&format!("{:x}", self.from)])
                         .inc();
                     Answer::Refusal(Refusal {
-                        reason: fault.to_string(),
                         full: fault.is_full(),
-                        ..Refusal::default()
+                        ..refusal(fault)
                     })
                 }
                 error => refuse(error),
@@ -286,9 +288,8 @@ impl Connection {
             Rejection::Foreign => {
                 node.record_foreign(from);
                 Some(Refusal {
-                    reason: "the two members belong to different clusters with the same ID".into(),
                     foreign: true,
-                    ..Refusal::default()
+                    ..refusal("the two members belong to different clusters with the same ID")
                 })
             }
             // A removed sender may itself run with old data. So do not stop if it claims that this member's data is
@@ -302,10 +303,7 @@ impl Connection {
                     receiver.last.index, receiver.last.term, known.index, known.term
                 );
                 node.end(&Fault::Outdated(reason.clone()));
-                Some(Refusal {
-                    reason,
-                    ..Refusal::default()
-                })
+                Some(refusal(reason))
             }
         }
     }
