@@ -2,12 +2,12 @@
 //!
 //! A simulation runs whole clusters on one thread, and must be deterministic. There, a [`Worker`] has no thread: its
 //! work is scheduled through [`SimScheduler`], and a caller that would wait for the work does it itself. Callers supply the
-//! code for both modes, and need not know which one is active.
+//! code for both modes.
 
 use std::thread::JoinHandle;
 use std::{io, thread};
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::blocking::SimScheduler;
 
@@ -42,31 +42,6 @@ impl Worker {
         self.turns.as_ref()
     }
 
-    /// Wakes the worker's thread. A simulation has no such thread, so there the callback `take` is called, and must
-    /// schedule the work.
-    pub fn call(&self, wake: &Condvar, take: impl FnOnce(&SimScheduler)) {
-        match &self.turns {
-            None => {
-                wake.notify_one();
-            }
-            Some(turns) => take(turns),
-        }
-    }
-
-    /// Blocks until the worker's thread signals the condition variable `progress`. A simulation has no such thread, so
-    /// there the callback `work` does the work instead.
-    pub fn wait<T>(
-        &self,
-        guard: &mut MutexGuard<'_, T>,
-        progress: &Condvar,
-        work: impl FnOnce(&mut MutexGuard<'_, T>),
-    ) {
-        match self.turns {
-            None => progress.wait(guard),
-            Some(_) => work(guard),
-        }
-    }
-
     /// Waits until the worker's thread has ended, and fails if it has panicked. In a simulation, calls the callback
     /// `rest` instead, which does the remaining work.
     pub fn finish(&self, rest: impl FnOnce()) -> thread::Result<()> {
@@ -88,6 +63,8 @@ impl Default for Worker {
 mod tests {
     use std::sync::Arc;
     use std::time::Duration;
+
+    use parking_lot::{Condvar, MutexGuard};
 
     use super::*;
 
@@ -124,13 +101,17 @@ mod tests {
             let mut state = self.state.lock();
             state.0 += 1;
             let theirs = self.clone();
-            self.worker.call(&self.more, |turns| {
-                turns.take(Duration::ZERO, move || theirs.count());
-            });
+            match self.worker.scheduler() {
+                Some(turns) => turns.take(Duration::ZERO, move || theirs.count()),
+                None => {
+                    self.more.notify_one();
+                }
+            }
             while state.1 < state.0 {
-                self.worker.wait(&mut state, &self.done, |state| {
-                    MutexGuard::unlocked(state, || self.count());
-                });
+                match self.worker.scheduler() {
+                    Some(_) => MutexGuard::unlocked(&mut state, || self.count()),
+                    None => self.done.wait(&mut state),
+                }
             }
             state.1
         }

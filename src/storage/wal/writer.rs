@@ -276,9 +276,11 @@ impl Shared {
     fn reserve(&self, bytes: usize) -> MutexGuard<'_, Queue> {
         let mut queue = self.queue.lock();
         while queue.failed.is_none() && queue.bytes > QUEUE_BYTES {
-            self.worker.wait(&mut queue, &self.drained, |queue| {
-                MutexGuard::unlocked(queue, || self.write_queued());
-            });
+            match self.worker.scheduler() {
+                // A simulation has no thread to wait for.
+                Some(_) => MutexGuard::unlocked(&mut queue, || self.write_queued()),
+                None => self.drained.wait(&mut queue),
+            }
         }
         queue.bytes += bytes;
         queue
@@ -294,17 +296,18 @@ impl Shared {
         }
         queue.requests.push(request);
         drop(queue);
+        let Some(turns) = self.worker.scheduler() else {
+            self.work.notify_one();
+            return;
+        };
         // A simulation has no thread to wake, and schedules a write step instead.
-        self.worker.call(&self.work, |turns| {
-            if std::mem::replace(&mut self.queue.lock().scheduled, true) {
-                return;
-            }
+        if !std::mem::replace(&mut self.queue.lock().scheduled, true) {
             let for_worker = self.clone();
             turns.take(Duration::ZERO, move || {
                 for_worker.queue.lock().scheduled = false;
                 for_worker.write_queued();
             });
-        });
+        }
     }
 
     /// The thread's main loop. Writes queued records until the log is closed.
