@@ -44,7 +44,7 @@ pub fn check(directory: &Directory, is_running: bool) -> Result<()> {
     let committed_term = log.term_at(log.state.commit.max(applied.index))?;
     let mut trial = Trial {
         directory,
-        machine: Machine::restore(&directory.database.small_tables()?, &Default::default())?,
+        machine: Machine::restore(&directory.database.small_tables(), &Default::default())?,
         leased_keys: BTreeMap::new(),
         lacks_stored_keys: !is_running,
         used_leases: BTreeSet::new(),

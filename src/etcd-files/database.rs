@@ -311,19 +311,19 @@ impl Database {
     }
 
     /// Returns kv's tables for this database, without members. Call [`Database::read`] first, which verifies them.
-    pub fn view(&self) -> Result<DatabaseView<'_>> {
-        Ok(DatabaseView {
+    pub fn view(&self) -> DatabaseView<'_> {
+        DatabaseView {
             database: self,
-            small: self.small_tables()?,
+            small: self.small_tables(),
             position: Mutex::new((None, self.records())),
-        })
+        }
     }
 
     /// Returns kv's tables without keys and members.
-    pub fn small_tables(&self) -> Result<Memory> {
+    pub fn small_tables(&self) -> Memory {
         let small = Memory::new();
         small.commit(&self.small);
-        Ok(small)
+        small
     }
 
     /// Iterates over all stored versions of all keys.
@@ -461,11 +461,6 @@ pub struct DatabaseView<'a> {
 }
 
 impl View for DatabaseView<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
-        let found = self.scan(table, key, Some(&[key, &[0]].concat()), 1)?;
-        Ok(found.into_iter().next().map(|(_, value)| value))
-    }
-
     fn scan_page(
         &self,
         table: Table,

@@ -480,7 +480,7 @@ fn read(data: &Path) -> Result<Read, Fault> {
         log.push(entry);
         Ok(())
     })?;
-    let view = directory.database.view()?;
+    let view = directory.database.view();
     Machine::restore(&view, &Default::default()).expect("a server starts with accepted data");
     Ok(Read {
         applied: directory.applied.index,
@@ -650,7 +650,7 @@ fn snapshots_of_etcd_are_described_and_restored() {
 fn imported_requests_get_etcds_permission_checks() {
     let fixture = Fixture::new("3.7");
     let database = Database::open(&fixture.path("snapshot.db")).expect("a database");
-    let view = database.view().expect("its tables");
+    let view = database.view();
     let delete = |key: &str| {
         machine::Command::DeleteRange(DeleteRangeRequest {
             key: key.into(),

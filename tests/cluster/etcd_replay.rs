@@ -33,7 +33,7 @@ use Step::*;
 /// there, user3 may use the prefix `user3/`, and lease 11 has another key.
 fn append(data: &Path, steps: &[Step]) {
     let directory = Directory::read(data, &data.join("member/wal"), Default::default()).unwrap();
-    let tables = directory.database.small_tables().unwrap();
+    let tables = directory.database.small_tables();
     let machine = Machine::restore(&tables, &Default::default()).unwrap();
     let (revision, term) = (machine.auth.revision(), directory.log.state.term);
     let request = |user: &str, auth_revision, command| {

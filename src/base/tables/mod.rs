@@ -88,17 +88,12 @@ impl Budget {
         wanted.collect()
     }
 
-    /// Returns true if a scan that returned `pairs` used up this budget, so more pairs may follow.
-    pub fn is_spent_by(mut self, pairs: &[Pair]) -> bool {
+    /// The key at which to continue if a scan that returned `pairs` used up this budget, so more pairs may follow.
+    pub fn next_after(mut self, pairs: &[Pair]) -> Option<Vec<u8>> {
         for (key, value) in pairs {
             self.spend(key, value);
         }
-        self.is_spent()
-    }
-
-    /// The key at which to continue if a scan that returned `pairs` used up this budget.
-    pub fn next_after(self, pairs: &[Pair]) -> Option<Vec<u8>> {
-        let (last, _) = pairs.last().filter(|_| self.is_spent_by(pairs))?;
+        let (last, _) = pairs.last().filter(|_| self.is_spent())?;
         Some([&last[..], &[0]].concat())
     }
 }
@@ -109,7 +104,10 @@ pub type Records<'a> = Box<dyn FnMut(&[u8]) -> Result<Option<Bytes>> + 'a>;
 /// Read access to the tables. Not a snapshot: later commits are visible.
 pub trait View {
     /// Returns the value stored under `key`, if any.
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>>;
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
+        let found = self.scan(table, key, Some(&[key, &[0]].concat()), 1)?;
+        Ok(found.into_iter().next().map(|(_, value)| value))
+    }
 
     /// Returns the first pairs of `[from, to)` in byte order; `to: None` is the end of the table. If they do not use up
     /// the budget, the range has no more pairs.

@@ -149,7 +149,7 @@ impl Database {
             Database::Etcd(file) => {
                 self.check_etcd_digest()?;
                 file.contents()?;
-                let view = file.database.view().map_err(Failure::error)?;
+                let view = file.database.view();
                 let store = Store::restore(&view, 0).map_err(Failure::error)?;
                 hash(&store, &view, revision)
             }

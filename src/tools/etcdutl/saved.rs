@@ -125,11 +125,6 @@ pub(crate) struct SnapshotView<'a> {
 }
 
 impl View for SnapshotView<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> tables::Result<Option<Bytes>> {
-        let found = self.scan(table, key, Some(&[key, &[0]].concat()), 1)?;
-        Ok(found.into_iter().next().map(|(_, value)| value))
-    }
-
     fn scan_page(
         &self,
         table: Table,
