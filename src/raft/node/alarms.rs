@@ -32,7 +32,7 @@ impl Node {
     }
 
     /// Raises the NOSPACE alarm for this member, unless it is already active. Returns false, and raises no alarm, if
-    /// `cost` bytes fit into the quota after a flush of the storage engine.
+    /// `cost` bytes fit into the quota after a flush of the tables.
     ///
     /// The quota counts space that a compaction has freed only after a flush. Without the flush, an operator would have
     /// to disarm the alarm twice.

@@ -50,7 +50,7 @@ pub struct Limits {
     /// Permits for requests about leases and watches that are sent to the leader. They share one connection, on which a
     /// longer queue would make all of them time out.
     pub(super) forwarded: Semaphore,
-    /// The permit to flush the storage engine and measure its size, before a NOSPACE alarm is raised.
+    /// The permit to flush the tables and check the quota again, before a NOSPACE alarm is raised.
     pub(super) quota_checks: Arc<Semaphore>,
 }
 

@@ -1,4 +1,4 @@
-//! A single-member cluster for unit tests, with the memory engine and a manual clock.
+//! A single-member cluster for unit tests, with a manual clock.
 
 use std::sync::Arc;
 

@@ -39,7 +39,7 @@ pub(crate) const EXPIRE_BYTES: usize = 4 << 20;
 /// Bytes charged to the quota for each write, in addition to its path and value.
 pub(crate) const OVERHEAD_BYTES: u64 = 256;
 
-/// Returns the memory in bytes that the deletion of a node takes. Unlike a v3 key, it makes the engine load its page.
+/// Returns the memory in bytes that the deletion of a node takes. The estimate is higher than for a v3 key.
 fn deletion_bytes(node_path: &NodePath) -> usize {
     mvcc::deletion_bytes(node_path.as_bytes().len()) + 256
 }

@@ -243,7 +243,7 @@ impl<const N: usize> Index<N> {
 
     /// Runs one slice of a compaction at `revision`, which visits about `leaves` leaves.
     ///
-    /// Adds the versions the engine may drop to `freed`. Returns true when nothing is left to free.
+    /// Adds the versions the tables may drop to `freed`. Returns true when nothing is left to free.
     /// Call it again to continue: the tree itself records what is left.
     pub(crate) fn compact(
         &mut self,
