@@ -260,11 +260,11 @@ async fn reclaim_all(
     limits: ReclaimLimits,
     reclaimed: &watch::Sender<i64>,
 ) -> Result<(), Fault> {
+    let mut unflushed = 0;
     while node.query_local(|machine| machine.store.is_reclaiming()) {
         let hash = remember_hash(node).await?;
         let start = Instant::now();
         let before = node.query_local(|machine| machine.store.compaction_finished());
-        let mut unflushed = 0;
         let finished = loop {
             if unflushed >= DELETIONS_PER_FLUSH || !node.tables().has_capacity() {
                 let tables = node.tables().clone();
@@ -272,7 +272,8 @@ async fn reclaim_all(
                 unflushed = 0;
             }
             let slice = Instant::now();
-            let (progress, deleted) = node.reclaim_slice(limits.records);
+            let records = limits.records.min(DELETIONS_PER_FLUSH - unflushed);
+            let (progress, deleted) = node.reclaim_slice(records);
             let finished = node.query_local(|machine| machine.store.compaction_finished());
             unflushed += deleted;
             metrics::DB_COMPACTION_PAUSE.observe(slice.elapsed().as_secs_f64() * 1e3);
