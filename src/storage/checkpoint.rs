@@ -17,7 +17,7 @@ use bytes::{Buf, BufMut};
 use kv_base::tables::Result;
 use kv_base::{Fault, disk_space};
 
-use super::disk::{Disk, File, remove_if_there};
+use super::disk::{Disk, File, is_missing, remove_if_there};
 
 const FILE: &str = "index";
 pub(crate) const UNFINISHED: &str = "index.tmp";
@@ -142,7 +142,6 @@ impl Writer {
 pub struct Reader {
     path: PathBuf,
     file: Arc<dyn File>,
-    commits: u64,
     chain: u32,
     /// The offset of the next block.
     offset: u64,
@@ -150,38 +149,28 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Opens the checkpoint in `dir`, if there is one. A checkpoint that is corrupt, has another format, or describes
-    /// other `tables` is reported as damage.
-    pub fn open(disk: &dyn Disk, dir: &Path, tables: u64) -> Result<Option<Reader>> {
+    /// Opens the checkpoint in `dir`, if there is one. It is reported as damage if it is corrupt, has another format,
+    /// describes other `tables`, or needs more than their number of `commits`.
+    pub fn open(disk: &dyn Disk, dir: &Path, tables: u64, commits: u64) -> Result<Option<Reader>> {
         let path = dir.join(FILE);
-        if !exists(disk, dir)? {
-            return Ok(None);
-        }
-        let file = disk.open(&path, false)?;
+        let file = match disk.open(&path, false) {
+            Err(fault) if is_missing(&fault) => return Ok(None),
+            file => file?,
+        };
         let mut found = [0; HEADER_BYTES];
         file.read_at(&mut found, 0)?;
-        let commits = (&found[20..]).get_u64_le();
-        if header(tables, commits) != found {
-            let reason = "its header is invalid, or it belongs to another data directory";
+        let needed = (&found[20..]).get_u64_le();
+        if header(tables, needed) != found || needed > commits {
+            let reason = "its header is invalid, or it belongs to other or newer data";
             return Err(damaged(&path, reason));
         }
         Ok(Some(Reader {
             length: file.len()?,
             path,
             file,
-            commits,
             chain: 0,
             offset: HEADER_BYTES as u64,
         }))
-    }
-
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// The number of commits that the tables must have.
-    pub fn commits(&self) -> u64 {
-        self.commits
     }
 
     /// Returns the next block; `None` after the last one.
@@ -213,11 +202,6 @@ impl Reader {
         (self.chain, self.offset) = (chain, end);
         Ok(Some(block))
     }
-}
-
-/// Returns true if there is a checkpoint in `dir`, valid or not.
-pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool> {
-    Ok(disk.list(dir)?.contains(&dir.join(FILE)))
 }
 
 /// Durably removes the checkpoint in `dir`, so that no later start uses it.
@@ -258,10 +242,9 @@ mod tests {
     }
 
     fn read(disk: &dyn Disk, dir: &Path, tables: u64) -> Result<Option<Vec<Vec<u8>>>> {
-        let Some(mut reader) = Reader::open(disk, dir, tables)? else {
+        let Some(mut reader) = Reader::open(disk, dir, tables, 77)? else {
             return Ok(None);
         };
-        assert_eq!(reader.commits(), 77);
         let mut blocks = Vec::new();
         while let Some(block) = reader.block()? {
             blocks.push(block);
@@ -337,10 +320,7 @@ mod tests {
     fn checkpoint_of_other_tables_is_rejected() {
         let (disk, dir) = written(&blocks());
         let error = read(&*disk, &dir, 9).expect_err("foreign").to_string();
-        assert!(
-            error.contains("belongs to another data directory"),
-            "{error}"
-        );
+        assert!(error.contains("belongs to other or newer data"), "{error}");
     }
 
     #[test]

@@ -73,25 +73,18 @@ impl CheckpointConfig {
                 took = %text::format_duration(start.elapsed()),
                 "restored the index from its checkpoint"
             );
-        } else if checkpoint::exists(&*self.disk, &self.dir)? {
-            // From now on, the store does not keep the records that this checkpoint depends on.
+        } else {
+            // From now on, the store does not keep the records that a checkpoint on disk would depend on.
             checkpoint::discard(&*self.disk, &self.dir)?;
         }
         Ok(machine)
     }
 
     fn load(&self, tables: &Tables) -> Result<Option<Loaded>, Fault> {
-        let Some(mut reader) = Reader::open(&*self.disk, &self.dir, tables.id())? else {
+        let reader = Reader::open(&*self.disk, &self.dir, tables.id(), tables.commits())?;
+        let Some(mut reader) = reader else {
             return Ok(None);
         };
-        if reader.commits() > tables.commits() {
-            let reason = format!(
-                "it needs commit {} of the tables, but they end at commit {}",
-                reader.commits(),
-                tables.commits()
-            );
-            return Err(Fault::damaged(reader.path().display().to_string(), reason));
-        }
         Loaded::read(&mut || reader.block(), tables).map(Some)
     }
 }
