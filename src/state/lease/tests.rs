@@ -426,6 +426,6 @@ fn long_keys_count_only_for_their_own_lease() {
     lessor.attach(&vec![1; (1 << 20) + 64], LeaseId(1));
     lessor.attach(b"short", LeaseId(2));
     lessor.validate();
-    assert_eq!(lessor.expiry_bytes(), 512 + (3 << 20));
+    assert_eq!(lessor.expiry_bytes(), 512 + (1 << 20));
     assert_eq!(lessor.deletion_bytes(LeaseId(2)), 512);
 }

@@ -39,11 +39,6 @@ pub(crate) const EXPIRE_BYTES: usize = 4 << 20;
 /// Bytes charged to the quota for each write, in addition to its path and value.
 pub(crate) const OVERHEAD_BYTES: u64 = 256;
 
-/// Returns the memory in bytes that the deletion of a node takes. The estimate is higher than for a v3 key.
-fn deletion_bytes(node_path: &NodePath) -> usize {
-    mvcc::deletion_bytes(node_path.as_bytes().len()) + 256
-}
-
 /// The bytes that a request is charged against the quota.
 pub(crate) fn cost(request: &V2Request) -> u64 {
     match request.action() {
@@ -470,7 +465,7 @@ impl Store {
     fn insert_node(&mut self, node_path: NodePath, node: V2Node) {
         let before = self.nodes.get(&node_path);
         if before.is_none() {
-            self.deletion_bytes += deletion_bytes(&node_path);
+            self.deletion_bytes += mvcc::deletion_bytes(node_path.as_bytes().len());
         }
         if let Some(before) = before.filter(|before| before.expires_ms != 0) {
             let was_listed = self
@@ -494,7 +489,7 @@ impl Store {
             debug_assert!(was_listed, "a node with a TTL has a deadline");
         }
         self.nodes.remove(node_path);
-        self.deletion_bytes -= deletion_bytes(node_path);
+        self.deletion_bytes -= mvcc::deletion_bytes(node_path.as_bytes().len());
     }
 
     fn find(&self, node_path: &NodePath) -> Result<&Arc<V2Node>, Refusal> {
