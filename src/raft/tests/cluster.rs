@@ -43,45 +43,6 @@ async fn three_members_agree_and_one_may_fail() {
     }
 }
 
-/// Starts a leader and a follower with the keys `k0` to `k2999`. The leader has them only on the disk `held`.
-async fn pair_with_a_cold_cache(scratch: &Scratch, net: &Net, held: &Held) -> Vec<Node> {
-    let mut nodes = Vec::new();
-    for number in 1..=2 {
-        let mut options = founder(scratch, number, 2);
-        // The leader waits for values for half an election timeout, and other writes must finish sooner.
-        options.timing.election = Duration::from_secs(6);
-        let disk: Arc<dyn Disk> = if nodes.is_empty() {
-            Arc::new(held.clone())
-        } else {
-            Arc::new(RealDisk)
-        };
-        nodes.push(net.start_on(disk, options).await);
-    }
-    let (leader, follower) = (&nodes[0], &nodes[1]);
-    until("a leader", || nodes.iter().any(Node::is_leader)).await;
-    if follower.is_leader() {
-        let id = leader.identity().member_id;
-        follower
-            .transfer_leader(id)
-            .await
-            .expect("the member is reachable");
-        until("the member leads", || leader.is_leader()).await;
-    }
-    let txn = Command::Txn(TxnRequest {
-        success: (0..3000)
-            .map(|number| put_op(&format!("k{number}"), "v"))
-            .collect(),
-        ..Default::default()
-    });
-    let written = nodes[1].propose(txn, Caller::default()).await;
-    written.expect("applied");
-    until_equal(&nodes).await;
-    let tables = nodes[0].tables().clone();
-    let flushed = tokio::task::spawn_blocking(move || tables.flush()).await;
-    flushed.expect("no panic").expect("flushed");
-    nodes
-}
-
 #[tokio::test]
 async fn reader_counts_towards_the_quorum_only_as_a_voter_in_the_term_of_the_leader() {
     let (scratch, net) = (Scratch::new(), Net::default());

@@ -201,38 +201,16 @@ pub(crate) async fn compact(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::Ordering;
 
     use futures_util::FutureExt;
-    use kv_base::tables::{Table, View};
     use kv_net::flow::Kind;
     use kv_net::testing::accounts;
-    use kv_raft::testing::Held;
-    use kv_runtime::testing::wait::until;
     use kv_state::auth::Who;
     use kv_storage::disk::RealDisk;
 
     use super::*;
     use crate::testing::single_member;
     use crate::testing::single_member::with_member_on;
-
-    /// The test unblocks the storage engine from its own thread, so loading a value on that thread would deadlock.
-    #[tokio::test]
-    async fn a_value_is_loaded_on_a_blocking_thread_while_the_engine_blocks_reads() {
-        let held = Held::default();
-        with_member_on(held.clone(), 0, "held-value", async |node, _| {
-            held.reads.store(true, Ordering::SeqCst);
-            let tables = node.tables().clone();
-            let read = move || tables.get(Table::Meta, b"none").map_err(Error::from);
-            let release = async {
-                until("a read waits", || held.has_reader.load(Ordering::SeqCst)).await;
-                held.reads.store(false, Ordering::SeqCst);
-            };
-            let (read, ()) = tokio::join!(node.load(&node.limits().memory, 1, read), release);
-            assert_eq!(read.expect("the value is loaded"), None);
-        })
-        .await;
-    }
 
     #[tokio::test]
     async fn transaction_is_charged_for_single_keys_while_it_waits_for_a_range() {

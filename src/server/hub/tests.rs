@@ -7,7 +7,9 @@ use kv_api::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, WatchResponse,
 };
 use kv_api::kvpb::LeaseExpireRequest;
-use kv_base::tables::{Batch, Table};
+use kv_storage::testing::sim_disk::SimDisk;
+use std::path::PathBuf;
+use kv_base::tables::{Table, View};
 use kv_net::flow::Kind;
 use kv_net::rpc::shared_bytes::Joined;
 use kv_net::testing::accounts;
@@ -173,7 +175,8 @@ async fn delete_names(node: &Node) {
 /// record.
 #[tokio::test]
 async fn damaged_revision_cancels_only_watchers_that_need_it() {
-    with_member("watch-damaged", async |node, _| {
+    let disk = SimDisk::new(1);
+    with_member_on(disk.clone(), 0, "watch-damaged", async |node, _| {
         put_names(node, 3).await;
         let compaction = Command::Compaction(CompactionRequest {
             revision: 2,
@@ -181,10 +184,14 @@ async fn damaged_revision_cancels_only_watchers_that_need_it() {
         });
         let compacted = node.propose(compaction, Caller::default()).await;
         compacted.expect("compacted");
-        let mut damage = Batch::default();
-        let key = record::first_key(2).to_vec();
-        damage.delete(Table::Revisions, key);
-        node.tables().write(damage, node.status().applied);
+        node.tables().flush().expect("flushed");
+        let stored = node.tables().get(Table::Revisions, &record::first_key(2));
+        let stored = stored.expect("readable").expect("a record");
+        let is_segment = |path: &PathBuf| path.extension().is_some_and(|kind| kind == "segment");
+        let segment = disk.files().into_iter().find(is_segment).expect("a segment");
+        let bytes = disk.contents(&segment).expect("a file");
+        let at = bytes.windows(stored.len()).position(|part| part == stored);
+        disk.flip(&segment, 8 * at.expect("the record"));
 
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
