@@ -110,6 +110,8 @@ class Callgrind(Server):
 
     def command(self):
         words = ["valgrind", "--tool=callgrind", f"--callgrind-out-file={self.directory}/out", "--separate-threads=no"]
+        # The threads of sled spin while they start. With the default scheduler of valgrind, that takes minutes.
+        words.append("--fair-sched=yes")
         return [*words, *super().command()]
 
     def executed(self):
