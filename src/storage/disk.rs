@@ -93,14 +93,10 @@ pub fn read_text(disk: &dyn Disk, path: &Path) -> Result<Option<String>> {
 
 /// Atomically and durably replaces the contents of the file `name` in `dir`.
 pub fn replace_text(disk: &dyn Disk, dir: &Path, name: &str, text: &str) -> Result<()> {
-    replace_file(disk, dir, name, text.as_bytes())
-}
-
-pub(crate) fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
     let unfinished = dir.join(format!("{name}.tmp"));
     let file = disk.open(&unfinished, true)?;
     file.set_len(0)?;
-    file.write_at(bytes, 0)?;
+    file.write_at(text.as_bytes(), 0)?;
     file.sync()?;
     disk.rename(&unfinished, &dir.join(name))?;
     disk.sync_dir(dir)

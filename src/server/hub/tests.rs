@@ -1,5 +1,6 @@
 //! The hub on a real member.
 
+use std::path::PathBuf;
 use std::task::Waker;
 
 use futures_util::future::join_all;
@@ -7,8 +8,6 @@ use kv_api::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, WatchResponse,
 };
 use kv_api::kvpb::LeaseExpireRequest;
-use kv_storage::testing::sim_disk::SimDisk;
-use std::path::PathBuf;
 use kv_base::tables::{Table, View};
 use kv_net::flow::Kind;
 use kv_net::rpc::shared_bytes::Joined;
@@ -21,6 +20,7 @@ use kv_state::lease::LeaseId;
 use kv_state::machine::Command;
 use kv_state::mvcc::record;
 use kv_storage::tables::SLOW_READ_RECORDS;
+use kv_storage::testing::sim_disk::SimDisk;
 use prost::Message;
 
 use super::*;
@@ -188,7 +188,11 @@ async fn damaged_revision_cancels_only_watchers_that_need_it() {
         let stored = node.tables().get(Table::Revisions, &record::first_key(2));
         let stored = stored.expect("readable").expect("a record");
         let is_segment = |path: &PathBuf| path.extension().is_some_and(|kind| kind == "segment");
-        let segment = disk.files().into_iter().find(is_segment).expect("a segment");
+        let segment = disk
+            .files()
+            .into_iter()
+            .find(is_segment)
+            .expect("a segment");
         let bytes = disk.contents(&segment).expect("a file");
         let at = bytes.windows(stored.len()).position(|part| part == stored);
         disk.flip(&segment, 8 * at.expect("the record"));

@@ -225,8 +225,6 @@ pub(super) struct Files {
     min_file_bytes: u64,
     /// The length of the journal without obsolete changes, when that was last known.
     journal_base: u64,
-    /// The numbers of the segments and the journal when the unlisted files were last removed.
-    cleaned: Vec<u32>,
     /// Damage that a commit has found and worked around.
     pub damage: Option<Fault>,
 }
@@ -269,7 +267,6 @@ impl Files {
             stored: Arc::new(stored),
             next_number,
             min_file_bytes,
-            cleaned: Vec::new(),
             damage: None,
         })
     }
@@ -377,10 +374,7 @@ impl Files {
                 history.segments.splice(run, [Arc::new(segment)]);
             }
             // The damaged block is marked now, so its segment is not chosen again.
-            Err(fault) if fault.is_damage() => {
-                self.damage = Some(fault);
-                self.cleaned.clear();
-            }
+            Err(fault) if fault.is_damage() => self.damage = Some(fault),
             Err(fault) => return Err(fault),
         }
         self.commit(history, Vec::new(), self.stored.applied)?;
@@ -428,14 +422,7 @@ impl Files {
         stored.usage = usage(&stored.history, &stored.journal);
         self.catalog.write(&stored.encode(self.next_number))?;
         self.stored = Arc::new(stored);
-        let segments = self.stored.history.segments.iter();
-        let numbers = segments.map(|segment| segment.number);
-        let numbers = Vec::from_iter(numbers.chain([self.stored.journal.number]));
-        if numbers != self.cleaned {
-            self.directory.remove_unlisted(&self.stored)?;
-            self.cleaned = numbers;
-        }
-        Ok(())
+        self.directory.remove_unlisted(&self.stored)
     }
 }
 

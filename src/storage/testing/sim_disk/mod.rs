@@ -331,7 +331,13 @@ impl Catalog for FileCatalog {
     }
 
     fn write(&mut self, record: &[u8]) -> Result<()> {
-        crate::disk::replace_file(&self.0, &self.1, "record", record)
+        let FileCatalog(disk, dir) = self;
+        let file = disk.open(&dir.join("new"), true)?;
+        file.set_len(0)?;
+        file.write_at(record, 0)?;
+        file.sync()?;
+        disk.rename(&dir.join("new"), &dir.join("record"))?;
+        disk.sync_dir(dir)
     }
 }
 
