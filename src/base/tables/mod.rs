@@ -3,8 +3,6 @@
 
 mod memory;
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
 pub use self::memory::Memory;
@@ -218,29 +216,5 @@ impl Batch {
 
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty()
-    }
-}
-
-impl<V: View + ?Sized> View for Arc<V> {
-    fn note_damage(&self, fault: &Fault) {
-        (**self).note_damage(fault);
-    }
-
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
-        (**self).get(table, key)
-    }
-
-    fn records(&self) -> Records<'_> {
-        (**self).records()
-    }
-
-    fn scan_page(
-        &self,
-        table: Table,
-        from: &[u8],
-        to: Option<&[u8]>,
-        budget: Budget,
-    ) -> Result<Vec<Pair>> {
-        (**self).scan_page(table, from, to, budget)
     }
 }
