@@ -9,11 +9,12 @@ use kv_server::discovery;
 use kv_tools::{adopt, bench, etcdutl, local};
 
 mod about;
+mod allocator;
 mod manual;
 mod programs;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 fn main() -> ExitCode {
     let mut args: Vec<OsString> = std::env::args_os().collect();

@@ -76,6 +76,14 @@ def guard_metric_is_true(kv, stored, new_server):
         yield close, f"the metric says {told:.0f} log syncs, strace {len(calls)}"
 
 
+def guard_idle_memory(kv, stored, new_server):
+    limit = stored["idle_rss_mib"]
+    with new_server() as server:
+        server.settle(5)
+        memory = server.memory()["VmRSS"]
+        yield memory <= limit, f"{memory:.0f} MiB without keys, at most {limit}"
+
+
 def guard_memory(kv, stored, new_server):
     keys, limit = 200_000, stored["rss_mib_at_200k_keys"]
     with new_server() as server:
@@ -206,7 +214,7 @@ def main():
             def __exit__(self, *_):
                 self.remove()
 
-        guards = [guard_syncs, guard_metric_is_true, guard_memory]
+        guards = [guard_syncs, guard_metric_is_true, guard_idle_memory, guard_memory]
         for guard in guards:
             for result in guard(kv, stored, Fresh):
                 wrong += show(result)
