@@ -4,6 +4,9 @@
     guards.py KV            runs the checks; a check whose tool is missing is skipped with a message
     guards.py KV --update   writes the measured instructions and allocations into guards.json
 
+Under valgrind, a request takes about as long as a turn of the fair queue. So the counts are up to 4% higher on a slow or
+busy machine. guards.json has the higher ones: run --update beside a build.
+
 The cost of a page at 200k keys versus 2k keys is checked in src/state/mvcc/index/tests.rs, by counting index nodes.
 """
 
