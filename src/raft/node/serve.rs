@@ -17,6 +17,7 @@ use kv_base::{Fault, metrics};
 use kv_runtime::blocking::{blocking, discard};
 use kv_runtime::threads::run_on;
 use kv_state::cluster::cluster_id;
+use kv_state::machine::command;
 use openraft::vote::RaftLeaderId;
 use parking_lot::Mutex;
 use prost::Message;
