@@ -561,7 +561,7 @@ async fn a_member_over_its_quota_raises_the_alarm_before_it_answers() {
     node.shutdown().await;
 }
 
-/// The test blocks reads from the engine until another task has run.
+/// The test blocks reads of the tables until another task has run.
 #[tokio::test]
 async fn other_tasks_run_while_values_are_loaded() {
     let scratch = Scratch::new();
@@ -576,28 +576,31 @@ async fn other_tasks_run_while_values_are_loaded() {
         flushed.expect("no panic").expect("flushed");
         held.reads.store(true, Ordering::SeqCst);
     };
-    put_at(&node, "k", "old").await;
+    let mut revision = put_at(&node, "k", "new").await;
+    // Fewer values are read on the calling thread.
+    let count = kv_storage::tables::SLOW_READ_RECORDS;
+    for number in 0..count {
+        revision = put_at(&node, &format!("a{number}"), "old").await;
+    }
 
-    // A put with `prev_kv` needs the old value only for its response.
+    // A deletion with `prev_kv` needs the old values only for its response.
     hold().await;
-    let replace = Command::Put(PutRequest {
-        key: "k".into(),
-        value: "new".into(),
+    let delete = Command::DeleteRange(DeleteRangeRequest {
+        key: "a".into(),
+        range_end: "b".into(),
         prev_kv: true,
-        ..Default::default()
     });
     let applied = async {
-        until("the put is applied", || {
-            node.machine().store.revision() == 3
-        })
-        .await;
+        until("a read waits", || held.has_reader.load(Ordering::SeqCst)).await;
+        assert_eq!(node.machine().store.revision(), revision + 1);
         held.reads.store(false, Ordering::SeqCst);
     };
-    let (reply, ()) = tokio::join!(node.propose(replace, Caller::default()), applied);
-    let Ok(Reply::Put(reply)) = reply else {
+    let (reply, ()) = tokio::join!(node.propose(delete, Caller::default()), applied);
+    let Ok(Reply::DeleteRange(reply)) = reply else {
         panic!("{reply:?}");
     };
-    assert_eq!(reply.prev_kv.expect("it existed").value, "old");
+    let old = reply.prev_kvs.iter().filter(|kv| kv.value == "old");
+    assert_eq!(old.count(), count);
 
     // Applying the transaction needs the value. The value is not preloaded, as if another member had proposed the
     // entry.
