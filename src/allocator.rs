@@ -1,7 +1,7 @@
 //! mimalloc, except that large zeroed allocations take no memory until they are written.
 //!
 //! sled allocates 6 MiB of zeroed tables for each database, and uses a few bytes of them. mimalloc would write the zeros
-//! itself, which doubles the memory of an idle member.
+//! itself, which adds about 5 MiB to an idle member.
 
 use std::alloc::{GlobalAlloc, Layout};
 
