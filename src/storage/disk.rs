@@ -21,7 +21,7 @@ const LOCK: &str = "LOCK";
 
 /// The directory and file operations that the log and the tables need.
 pub trait Disk: Send + Sync + 'static {
-    /// Durably creates the directory and its missing parents. Existing directories are not changed.
+    /// Creates the directory and its missing parents, and makes them durable. Existing directories are not changed.
     fn create_dir(&self, path: &Path) -> Result<()>;
     /// Paths of everything in `dir`, in order of their names.
     fn list(&self, dir: &Path) -> Result<Vec<PathBuf>>;
@@ -131,6 +131,10 @@ impl Disk for RealDisk {
         let creating = |error| Fault::io("create directory", path, error);
         let path = std::path::absolute(path).map_err(creating)?;
         let missing: Vec<_> = path.ancestors().take_while(|dir| !dir.is_dir()).collect();
+        // Whoever created the last existing directory may not have synced its parent. That parent can be unreadable.
+        if let Some(parent) = path.ancestors().nth(missing.len() + 1) {
+            self.sync_dir(parent).ok();
+        }
         for dir in missing.into_iter().rev() {
             match DirBuilder::new().mode(0o700).create(dir) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => {}

@@ -350,6 +350,9 @@ impl Disk for SimDisk {
                 .filter(|dir| dir.parent().is_some() && !state.names.contains_key(*dir));
             missing.map(Path::to_path_buf).collect()
         };
+        if let Some(parent) = path.ancestors().nth(missing.len() + 1) {
+            self.sync_dir(parent)?;
+        }
         for dir in missing.into_iter().rev() {
             self.operate().change("create directory", path, |state| {
                 state.rename(Rename {
