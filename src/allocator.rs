@@ -1,17 +1,21 @@
-//! mimalloc, except that large zeroed allocations take no memory until they are written.
+//! mimalloc, except that large zeroed tables take no memory until they are written.
 //!
-//! sled allocates 6 MiB of zeroed tables for each database, and uses a few bytes of them. mimalloc would write the zeros
-//! itself, which adds about 5 MiB to an idle member.
+//! sled allocates over 25 MiB of zeroed page tables and histograms, and uses a few bytes of them. mimalloc would write
+//! the zeros itself, which doubles the size of an idle member.
 
 use std::alloc::{GlobalAlloc, Layout};
 
 use mimalloc::MiMalloc;
 
 /// Zeroed allocations of at least this size get their zeros from the kernel.
-const LARGE_BYTES: usize = 2 << 20;
+const LARGE_BYTES: usize = 512 << 10;
 
-/// A multiple of the page size on all supported systems.
-const PAGE_BYTES: usize = 64 << 10;
+/// A multiple of every page size of this architecture.
+const PAGE_BYTES: usize = if cfg!(target_arch = "x86_64") {
+    4 << 10
+} else {
+    64 << 10
+};
 
 pub(crate) struct Allocator;
 
@@ -32,7 +36,8 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        if layout.size() < LARGE_BYTES {
+        // A buffer of bytes is about to be filled, so it would gain only page faults.
+        if layout.size() < LARGE_BYTES || layout.align() == 1 {
             return unsafe { MiMalloc.alloc_zeroed(layout) };
         }
         let start = unsafe { MiMalloc.alloc(layout) };
