@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::hash::BuildHasher;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -26,6 +27,9 @@ const LOG_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 const PEER_ADVICE: &str = "the --peer-cert-file of every member must be valid, name the member's host, and be signed by \
                            a CA in the --peer-trusted-ca-file of the others";
+
+const CLUSTER_KEY_ADVICE: &str =
+    "all members need the same --cluster-key-file, and clocks that differ by less than a day";
 
 /// Accepts TLS connections.
 #[derive(Debug)]
@@ -52,6 +56,8 @@ pub enum Endpoint {
 struct LoadedServer {
     config: Arc<ServerConfig>,
     until: Option<SystemTime>,
+    /// See [`Options::must_renew`].
+    fresh: Option<Range<SystemTime>>,
 }
 
 /// The result of a successful handshake.
@@ -67,7 +73,7 @@ impl Acceptor {
     pub fn new(options: &Options, endpoint: Endpoint) -> Result<Acceptor, String> {
         options.check()?;
         let paths = [
-            options.cert.clone(),
+            options.cert_source().to_string(),
             options.key.clone(),
             options.trusted_ca.clone(),
             options.crl.clone(),
@@ -94,9 +100,14 @@ impl Acceptor {
         self.loaded.last().until
     }
 
-    /// Reloads the files if they have changed. Blocks.
+    /// Reloads the files if they have changed, and renews a certificate from the cluster key if that is due. Blocks.
     pub fn refresh(&self) {
-        self.loaded.get();
+        self.current();
+    }
+
+    fn current(&self) -> Arc<LoadedServer> {
+        self.loaded
+            .get(|loaded| self.options.must_renew(loaded.fresh.as_ref()))
     }
 
     /// Performs the server side of a handshake. Logs the reason if it fails.
@@ -132,8 +143,12 @@ impl Acceptor {
         if !self.should_log(from, &reason) {
             return;
         }
+        let advice = match self.options.cluster_key {
+            Some(_) => CLUSTER_KEY_ADVICE,
+            None => PEER_ADVICE,
+        };
         let (endpoint, advice) = match self.endpoint {
-            Endpoint::Peer => ("peer", errors::needs_advice(error).then_some(PEER_ADVICE)),
+            Endpoint::Peer => ("peer", errors::needs_advice(error).then_some(advice)),
             _ => ("client", None),
         };
         warn!(
@@ -170,7 +185,7 @@ impl Acceptor {
         let handshake = async move {
             let hello = LazyConfigAcceptor::new(Default::default(), stream).await?;
             let sni = hello.client_hello().server_name().map(str::to_string);
-            let config = own.loaded.get().config.clone();
+            let config = own.current().config.clone();
             Ok((sni, hello.into_stream(config).await))
         };
         let (sni, stream) = threads::run(handshake).await?;
@@ -183,7 +198,9 @@ impl Acceptor {
             let parsed = files::parse(leaf).map_err(io::Error::other)?;
             if session.handshake_kind() == Some(HandshakeKind::Resumed) {
                 // A resumed session skips verification, and the certificate may have expired since.
-                verify::check_time(&parsed, UnixTime::now()).map_err(io::Error::other)?;
+                let now = self.options.settings.clock.current_time();
+                verify::check_time(&parsed, now.unwrap_or_else(UnixTime::now))
+                    .map_err(io::Error::other)?;
             }
             if self.options.client_cert_auth {
                 common_name = Some(verify::common_name(&parsed).unwrap_or_default());
@@ -209,11 +226,25 @@ impl Acceptor {
 
 impl LoadedServer {
     fn new(options: &Options, protocols: &[&[u8]]) -> Result<LoadedServer, String> {
-        let Settings { versions, provider } = &options.settings;
-        let pair = Pair::read(&options.cert, &options.key, provider)?;
+        let Settings {
+            versions,
+            provider,
+            clock,
+        } = &options.settings;
+        let (pair, trusted, fresh) = match &options.cluster_key {
+            Some(issuance) => {
+                let issued = issuance.issue(&options.settings)?;
+                (issued.pair, Some(issued.trusted), Some(issued.fresh))
+            }
+            None => (
+                Pair::read(&options.cert, &options.key, provider)?,
+                None,
+                None,
+            ),
+        };
         let until = pair.until();
         let requires_cert = options.client_cert_auth || !options.trusted_ca.is_empty();
-        let builder = ServerConfig::builder_with_provider(provider.clone())
+        let builder = ServerConfig::builder_with_details(provider.clone(), clock.clone())
             .with_protocol_versions(versions)
             .map_err(|error| error.to_string())?;
         let builder = if requires_cert {
@@ -221,7 +252,7 @@ impl LoadedServer {
             if !options.crl.is_empty() {
                 rules.revoked = Some(Revoked::read(&options.crl)?);
             }
-            let trusted = Trusted::read(&options.trusted_ca)?;
+            let trusted = trusted.map_or_else(|| Trusted::read(&options.trusted_ca), Ok)?;
             let clients = ClientVerifier::new(trusted, rules, provider.clone())?;
             builder.with_client_cert_verifier(Arc::new(clients))
         } else {
@@ -234,6 +265,7 @@ impl LoadedServer {
         Ok(LoadedServer {
             config: Arc::new(config),
             until,
+            fresh,
         })
     }
 }

@@ -1,14 +1,20 @@
 //! The client side of TLS handshakes.
 
+use std::future::poll_fn;
 use std::io;
+use std::ops::Range;
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
+use std::task::Poll;
 use std::time::SystemTime;
 
-use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ProtocolVersion};
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::Instant;
-use tokio_rustls::{TlsConnector, TlsStream};
+use tokio_rustls::{TlsConnector, TlsStream, client};
 
+use super::errors::Mismatch;
 use super::files::Pair;
 use super::reloading::Reloading;
 use super::verify::{ServerVerifier, Trusted};
@@ -25,7 +31,10 @@ pub(crate) struct Connector {
 struct LoadedClient {
     http1: Arc<ClientConfig>,
     http2: Arc<ClientConfig>,
+    /// When the certificate from a file expires.
     until: Option<SystemTime>,
+    /// See [`Options::must_renew`].
+    fresh: Option<Range<SystemTime>>,
 }
 
 impl Connector {
@@ -52,7 +61,8 @@ impl Connector {
             let options = self.options.clone();
             Reloading::new(paths, move || LoadedClient::new(&options))
         });
-        loaded.as_ref().map(Reloading::get).map_err(String::clone)
+        let loaded = loaded.as_ref().map_err(String::clone)?;
+        Ok(loaded.get(|loaded| self.options.must_renew(loaded.fresh.as_ref())))
     }
 
     /// Reads the files, and fails if they are invalid.
@@ -83,19 +93,42 @@ impl Connector {
             ))
         })?;
         let own = self.clone();
+        let is_member = self.options.cluster_key.is_some();
         let handshake = threads::run(async move {
             let loaded = own.loaded().map_err(io::Error::other)?;
             let config = if http2 { &loaded.http2 } else { &loaded.http1 };
-            TlsConnector::from(config.clone())
-                .connect(name, stream)
-                .await
+            let connector = TlsConnector::from(config.clone());
+            let mut stream = connector.connect(name, stream).await?;
+            if is_member && !http2 {
+                wait_for_acceptance(&mut stream).await?;
+            }
+            Ok(stream)
         });
         let handshake = threads::until(Instant::now() + TIMEOUT, handshake);
-        let stream = handshake
-            .await
-            .map_err(|error| io::Error::new(error.kind(), errors::Handshake(error)))?;
+        let stream = handshake.await.map_err(|error| {
+            let mismatch = Mismatch::of(&error).filter(|_| is_member);
+            io::Error::new(error.kind(), errors::Handshake { error, mismatch })
+        })?;
         Ok(Stream::Tls(Box::new(TlsStream::Client(stream))))
     }
+}
+
+/// Waits until another member has accepted this member's certificate, which it shows by sending a session ticket.
+///
+/// With TLS 1.3, a rejection arrives after the handshake. A request that is sent meanwhile can fail with a connection
+/// reset, which hides the reason. An HTTP/1 server sends no data before a request, so the read consumes nothing.
+async fn wait_for_acceptance(stream: &mut client::TlsStream<Stream>) -> io::Result<()> {
+    if stream.get_ref().1.protocol_version() != Some(ProtocolVersion::TLSv1_3) {
+        return Ok(());
+    }
+    poll_fn(
+        |cx| match Pin::new(&mut *stream).poll_read(cx, &mut ReadBuf::new(&mut [0])) {
+            Poll::Ready(read) => Poll::Ready(read.and(Err(io::ErrorKind::UnexpectedEof.into()))),
+            Poll::Pending if stream.get_ref().1.tls13_tickets_received() > 0 => Poll::Ready(Ok(())),
+            Poll::Pending => Poll::Pending,
+        },
+    )
+    .await
 }
 
 impl LoadedClient {
@@ -103,23 +136,34 @@ impl LoadedClient {
         if options.forbid_common_name {
             check_nameless(options.client_pair().0)?;
         }
-        let Settings { versions, provider } = &options.settings;
+        let Settings {
+            versions,
+            provider,
+            clock,
+        } = &options.settings;
+        let (issued, trusted, fresh) = match &options.cluster_key {
+            Some(issuance) => {
+                let issued = issuance.issue(&options.settings)?;
+                (Some(issued.pair), Some(issued.trusted), Some(issued.fresh))
+            }
+            None => (None, None, None),
+        };
         let trusted = if options.skip_verify {
             None
         } else {
-            Some(Trusted::read(&options.trusted_ca)?)
+            Some(trusted.map_or_else(|| Trusted::read(&options.trusted_ca), Ok)?)
         };
         let servers = ServerVerifier::new(trusted, options.rules(), provider.clone())?;
-        let builder = ClientConfig::builder_with_provider(provider.clone())
+        let builder = ClientConfig::builder_with_details(provider.clone(), clock.clone())
             .with_protocol_versions(versions)
             .map_err(|error| error.to_string())?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(servers));
-        let (cert, key) = options.client_pair();
         let mut until = None;
-        let mut http1 = match (cert, key) {
-            ("", "") => builder.with_no_client_auth(),
-            (cert, key) => {
+        let mut http1 = match (issued, options.client_pair()) {
+            (Some(pair), _) => builder.with_client_cert_resolver(pair.into_resolver()),
+            (None, ("", "")) => builder.with_no_client_auth(),
+            (None, (cert, key)) => {
                 let pair = Pair::read(cert, key, provider)?;
                 until = pair.until();
                 builder.with_client_cert_resolver(pair.into_resolver())
@@ -132,6 +176,7 @@ impl LoadedClient {
             http1: Arc::new(http1),
             http2: Arc::new(http2),
             until,
+            fresh,
         })
     }
 }

@@ -31,15 +31,59 @@ const UNSUPPORTED: [(&str, &str); 3] = [
 
 /// A client's handshake has failed with this error.
 #[derive(Debug)]
-pub(crate) struct Handshake(pub io::Error);
+pub(crate) struct Handshake {
+    pub(crate) error: io::Error,
+    pub(crate) mismatch: Option<Mismatch>,
+}
 
 impl fmt::Display for Handshake {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "authentication handshake failed: {}", of(&self.0))
+        let reason = of(&self.error);
+        match self.mismatch {
+            None => write!(f, "authentication handshake failed: {reason}"),
+            Some(Mismatch::Key) => write!(
+                f,
+                "the two members have different cluster keys, or this is not a peer port ({reason}); \
+                 copy the --cluster-key-file of a running member"
+            ),
+            Some(Mismatch::Clock) => write!(
+                f,
+                "the clocks of the two members differ by a day or more ({reason}); check the date on both machines"
+            ),
+        }
     }
 }
 
 impl std::error::Error for Handshake {}
+
+/// Why a member with a cluster key cannot complete a handshake with another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mismatch {
+    Key,
+    /// Members renew their certificates in time, so a certificate with wrong dates shows a wrong clock.
+    Clock,
+}
+
+impl Mismatch {
+    /// Classifies the rejection of a certificate by either side.
+    pub(crate) fn of(error: &io::Error) -> Option<Mismatch> {
+        let alert = match inner::<Error>(error)? {
+            Error::InvalidCertificate(error) => error.clone().into(),
+            Error::AlertReceived(alert) => *alert,
+            _ => return None,
+        };
+        match alert {
+            AlertDescription::UnknownCA => Some(Mismatch::Key),
+            AlertDescription::CertificateExpired => Some(Mismatch::Clock),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the cause if a dialer with a cluster key has failed because the keys or the clocks differ.
+pub fn mismatch(error: &io::Error) -> Option<Mismatch> {
+    inner::<Handshake>(error)?.mismatch
+}
 
 /// The certificate with this serial number is on the revocation list.
 #[derive(Debug)]
@@ -59,7 +103,7 @@ fn inner<E: std::error::Error + 'static>(error: &io::Error) -> Option<&E> {
 
 /// Returns the reason if a handshake has failed because this side rejected the certificate of the other side.
 pub fn rejection(error: &io::Error) -> Option<String> {
-    let error = inner(&inner::<Handshake>(error)?.0)?;
+    let error = inner(&inner::<Handshake>(error)?.error)?;
     matches!(error, Error::InvalidCertificate(_)).then(|| plain(error))
 }
 

@@ -60,7 +60,14 @@ impl Pair {
                 "KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"
             ));
         }
-        let (chain, secret) = (certificates(cert)?, self::key(key)?);
+        Pair::new(certificates(cert)?, self::key(key)?, provider)
+    }
+
+    pub(crate) fn new(
+        chain: Vec<CertificateDer<'static>>,
+        secret: PrivateKeyDer<'static>,
+        provider: &CryptoProvider,
+    ) -> Result<Pair, String> {
         let secret = provider.key_provider.load_private_key(secret);
         let secret = secret.map_err(|error| errors::reason(&error))?;
         let own = secret.public_key();

@@ -6,6 +6,7 @@
 
 mod accept;
 mod address;
+mod cluster_key;
 mod connect;
 mod errors;
 mod files;
@@ -17,12 +18,14 @@ mod threads;
 mod verify;
 
 use std::fmt;
-use std::time::Duration;
+use std::ops::Range;
+use std::time::{Duration, SystemTime};
 
 pub use self::accept::{Acceptor, Endpoint};
+pub use self::cluster_key::{ClientFiles, ClusterKey, Issuance, Port};
 pub(crate) use self::connect::Connector;
 pub(crate) use self::errors::reworded;
-pub use self::errors::{REISSUE, rejection};
+pub use self::errors::{Mismatch, REISSUE, mismatch, rejection};
 pub use self::self_signed::make as make_certificate;
 pub use self::settings::{Policy, Settings};
 pub use self::summary::Summary;
@@ -70,12 +73,17 @@ pub struct Options {
     /// If true, this side's own client certificate must not have a common name. A proxy sets this, because servers
     /// would treat all its clients as the user with that name.
     pub forbid_common_name: bool,
+    /// If set, the certificate and the trusted CAs come from a cluster key, and not from the files above.
+    pub cluster_key: Option<Issuance>,
     pub settings: Settings,
 }
 
 /// Formats the TLS flags as etcd logs them.
 impl fmt::Display for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(Issuance { path, .. }) = &self.cluster_key {
+            return write!(f, "cluster-key-file = {path}, crl-file = {}", self.crl);
+        }
         write!(
             f,
             "cert = {}, key = {}, client-cert={}, client-key={}, trusted-ca = {}, client-cert-auth = {}, crl-file = {}",
@@ -91,9 +99,33 @@ impl fmt::Display for Options {
 }
 
 impl Options {
-    /// True if neither a certificate nor a key is set.
+    /// Uses a cluster key, and requires a certificate from the other side.
+    pub fn with_cluster_key(mut self, issuance: Issuance) -> Options {
+        if issuance.port == Port::Peer {
+            // Each holder of the key can issue a certificate for any host, so a host name proves nothing between
+            // members. A check would only fail behind NAT, or while DNS still has the old address of a member.
+            self.skip_address = true;
+            self.server_name = "localhost".into();
+        }
+        self.client_cert_auth = true;
+        self.cluster_key = Some(issuance);
+        self
+    }
+
+    /// True if neither a certificate, a key nor a cluster key is set.
     pub fn is_empty(&self) -> bool {
-        self.cert.is_empty() && self.key.is_empty()
+        self.cert_source().is_empty() && self.key.is_empty()
+    }
+
+    /// The file from which the server certificate is read or issued.
+    pub fn cert_source(&self) -> &str {
+        let issuance = self.cluster_key.as_ref();
+        issuance.map_or(&self.cert, |issuance| &issuance.path)
+    }
+
+    /// True if a certificate was issued from the cluster key, and the period in which it is `fresh` does not include now.
+    fn must_renew(&self, fresh: Option<&Range<SystemTime>>) -> bool {
+        fresh.is_some_and(|fresh| !fresh.contains(&self.settings.now()))
     }
 
     fn check(&self) -> Result<(), String> {
@@ -124,7 +156,7 @@ impl Options {
     /// The certificate and key to present to servers: `client_cert` if it is set, otherwise `cert`.
     fn client_pair(&self) -> (&str, &str) {
         if self.client_cert.is_empty() {
-            (&self.cert, &self.key)
+            (self.cert_source(), &self.key)
         } else {
             (&self.client_cert, &self.client_key)
         }

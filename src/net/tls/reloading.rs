@@ -15,7 +15,7 @@ use tracing::warn;
 
 /// File timestamps are coarse, so a second write within this time may leave them unchanged. A file that is younger than
 /// this is therefore reloaded on every access.
-const SETTLED_AFTER: Duration = Duration::from_millis(100);
+pub(super) const SETTLED_AFTER: Duration = Duration::from_millis(100);
 
 pub(crate) struct Reloading<T> {
     paths: Vec<String>,
@@ -66,13 +66,13 @@ impl<T> Reloading<T> {
         self.value.load_full()
     }
 
-    /// Reloads the value if the files have changed. Returns the last valid value.
-    pub(crate) fn get(&self) -> Arc<T> {
+    /// Reloads the value if the files have changed, or if it `is_outdated`. Returns the last valid value.
+    pub(crate) fn get(&self, is_outdated: impl Fn(&T) -> bool) -> Arc<T> {
         let mut cached = self.cached.lock();
         // Get the files' timestamps and sizes before their contents, so that a change during the reload causes another
         // reload.
         let stamps = stamps(&self.paths);
-        if stamps.is_some() && stamps == cached.stamps {
+        if stamps.is_some() && stamps == cached.stamps && !is_outdated(&self.last()) {
             return self.last();
         }
         let loaded = (self.load)();
@@ -149,15 +149,15 @@ mod tests {
         let reloading = Reloading::new([path.clone(), String::new()], load).expect("a number");
         for (text, value) in [("2", 2), ("x", 2), ("3", 3)] {
             fs::write(&path, text).expect("a file");
-            assert_eq!(*reloading.get(), value, "{text}");
+            assert_eq!(*reloading.get(|_| false), value, "{text}");
         }
         fs::remove_file(&path).expect("a file");
-        assert_eq!(*reloading.get(), 3);
+        assert_eq!(*reloading.get(|_| false), 3);
         fs::write(&path, "4").expect("a file");
         block_until("the file has a stamp", || stamp(&path).is_some());
-        assert_eq!(*reloading.get(), 4);
+        assert_eq!(*reloading.get(|_| false), 4);
         let before = reads.load(Ordering::Relaxed);
-        assert_eq!(*reloading.get(), 4);
+        assert_eq!(*reloading.get(|_| false), 4);
         assert_eq!(reads.load(Ordering::Relaxed), before);
     }
 }

@@ -1,8 +1,10 @@
 //! Protocol versions and cipher suites by the names that etcd gives them.
 
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 use rustls::{ALL_VERSIONS, CipherSuite, ProtocolVersion, SupportedProtocolVersion};
 use tracing::warn;
 
@@ -36,6 +38,8 @@ const WEAK: [&str; 16] = [
 pub struct Settings {
     pub(crate) versions: Vec<&'static SupportedProtocolVersion>,
     pub(crate) provider: Arc<CryptoProvider>,
+    /// The clock by which certificates are issued and verified.
+    pub(crate) clock: Arc<dyn TimeProvider>,
 }
 
 impl Default for Settings {
@@ -43,6 +47,7 @@ impl Default for Settings {
         Settings {
             versions: ALL_VERSIONS.to_vec(),
             provider: Arc::new(aws_lc_rs::default_provider()),
+            clock: Arc::new(DefaultTimeProvider),
         }
     }
 }
@@ -52,6 +57,11 @@ impl Settings {
     /// ignored suite.
     pub fn new(min: &str, max: &str, suites: &[String]) -> Result<Settings, String> {
         Policy::parse(min, max, suites)?.settings()
+    }
+
+    pub(crate) fn now(&self) -> SystemTime {
+        let seconds = self.clock.current_time().map_or(0, |now| now.as_secs());
+        SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
     }
 }
 
@@ -80,6 +90,7 @@ impl Policy {
             settings: provider.map(|provider| Settings {
                 versions: versions.collect(),
                 provider,
+                clock: all.clock,
             }),
             ignored: suites
                 .iter()

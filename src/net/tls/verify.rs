@@ -48,11 +48,14 @@ impl Trusted {
         if path.is_empty() {
             return Ok(Trusted::system());
         }
-        let certificates = files::certificates(path)?;
+        Trusted::of(files::certificates(path)?).map_err(|reason| format!("{path}: {reason}"))
+    }
+
+    pub(crate) fn of(certificates: Vec<Certificate<'static>>) -> Result<Trusted, String> {
         let mut all = RootCertStore::empty();
         for certificate in &certificates {
             let added = all.add(certificate.clone());
-            added.map_err(|error| format!("{path}: x509: {error}"))?;
+            added.map_err(|error| format!("x509: {error}"))?;
         }
         Ok(Trusted::new(certificates, &all))
     }
