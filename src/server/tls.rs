@@ -62,7 +62,12 @@ impl Tls {
     /// Returns the expiry time of each certificate in use, by file path.
     fn expiry_times(&self) -> HashMap<String, SystemTime> {
         let shown = [&self.client, &self.peer].into_iter().flatten();
-        let shown = shown.map(|acceptor| (acceptor.options().cert.clone(), acceptor.until()));
+        let shown = shown.map(|acceptor| {
+            (
+                acceptor.options().cert_source().to_string(),
+                acceptor.until(),
+            )
+        });
         let own = [self.dialer.certificate()].into_iter().flatten();
         let expiry_times = shown.chain(own.map(|(path, until)| (path, Some(until))));
         expiry_times

@@ -3,9 +3,9 @@
 use kv_cli::voice::Voice;
 use kv_net::Url;
 
-use super::FlagValues;
 use super::convert::BCRYPT_COSTS;
 use super::defaults::DEFAULT_NAME;
+use super::{FlagValues, host};
 
 /// A larger `--quota-backend-bytes` causes a warning, as in etcd.
 const MAX_QUOTA: i64 = 8 << 30;
@@ -14,6 +14,7 @@ const RECOMMENDED_MAX_REQUEST: u64 = 10 << 20;
 
 /// Rejects flags that contradict each other. The checks run in the same order as in etcd.
 pub(crate) fn combinations(typed: &FlagValues) -> Result<(), String> {
+    host::check(typed)?;
     addresses(typed)?;
     bootstrap(typed)?;
     timing(typed)?;

@@ -14,7 +14,7 @@ use kv_state::machine::command::Quota;
 use super::logged::Logged;
 use super::proxy::Mode;
 use super::source::{Directory, Domain, Service, Source};
-use super::{AuthToken, Config, FlagValues, Retention, gates, proxy};
+use super::{AuthToken, Config, FlagValues, Retention, gates, host, proxy};
 use crate::flags::Value;
 use crate::{flags, traces};
 
@@ -121,8 +121,8 @@ pub(crate) fn convert(typed: &FlagValues) -> Result<Config, String> {
         gates,
         traces,
         extensive_metrics: typed.text("metrics") == "extensive",
-        client_tls: client_tls(typed),
-        peer_tls: peer_tls(typed),
+        client_tls: host::CLIENT.add_key(typed, client_tls(typed)),
+        peer_tls: host::PEER.add_key(typed, peer_tls(typed)),
         auto_tls: typed.bool("auto-tls"),
         peer_auto_tls: typed.bool("peer-auto-tls"),
         self_signed_years: typed.uint("self-signed-cert-validity"),

@@ -30,8 +30,9 @@ pub(crate) fn derive_defaults(typed: &mut FlagValues) {
 }
 
 /// If the server listens on `0.0.0.0`, replaces its default advertised URLs with `host`, this machine's address, and
-/// returns true. Also puts the member's name into the default `--initial-cluster`.
+/// returns true. Also applies `--host`, and puts the member's name and URLs into the default `--initial-cluster`.
 pub(crate) fn use_default_host(typed: &mut FlagValues, host: Option<&str>) -> bool {
+    let host = host.filter(|_| typed.list("host").is_empty());
     let mut used = false;
     let pairs = [
         (
@@ -57,9 +58,12 @@ pub(crate) fn use_default_host(typed: &mut FlagValues, host: Option<&str>) -> bo
             used = true;
         }
     }
+    let has_derived_urls = super::host::derive_urls(typed);
     let default_cluster = format!("{DEFAULT_NAME}={DEFAULT_PEER_URL}");
     let name = typed.text("name");
-    if name != DEFAULT_NAME && typed.text("initial-cluster") == default_cluster {
+    if (name != DEFAULT_NAME || has_derived_urls)
+        && typed.text("initial-cluster") == default_cluster
+    {
         let parts: Vec<String> = typed
             .urls("initial-advertise-peer-urls")
             .iter()

@@ -13,6 +13,7 @@
 //! | | |
 //! |---|---|
 //! | `defaults` | defaults that depend on other flags |
+//! | `host` | the URLs and TLS options that follow from `--host` and `--cluster-key-file` |
 //! | `check` | invalid combinations, and warnings |
 //! | `convert` | conversion of each value; `auth_token`, `gates` and `retention` have their own rules |
 //! | `bootstrap` | the members in `--initial-cluster` |
@@ -28,6 +29,7 @@ pub mod config_file;
 mod convert;
 mod defaults;
 mod gates;
+mod host;
 pub(crate) mod load;
 mod logged;
 mod logging;

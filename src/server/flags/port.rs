@@ -37,6 +37,10 @@ pub(crate) fn parse_with_port(
     ];
     let addresses = addresses.map(|(flag, port)| format!("--{flag}=http://localhost:{port}"));
     let mut request = parse(&[&addresses[..], &others].concat())?;
+    if matches!(&request, Request::Run(typed) if typed.is_explicit("host")) {
+        let reason = "-port cannot be combined with -host; for other ports, set the --listen and --advertise URLs";
+        return Err(Refusal::Syntax(reason.into()));
+    }
     if let Request::Run(typed) = &mut request
         && !typed.is_explicit("initial-cluster")
     {
@@ -80,6 +84,12 @@ mod tests {
             panic!("rejected: {request:?}");
         };
         assert_eq!(typed.text("initial-cluster"), "b=http://localhost:4001");
+    }
+
+    #[test]
+    fn port_and_host_exclude_each_other() {
+        let request = read("--port=4000 --host=a");
+        assert!(matches!(request, Err(Refusal::Syntax(_))));
     }
 
     #[test]

@@ -73,6 +73,7 @@ pub const FLAGS: &[Flag] = &[
     row("heartbeat-interval", Uint, "100", Full, MEMBER, "Time between two heartbeats of the leader, in milliseconds."),
     row("election-timeout", Uint, "1000", Full, MEMBER, "Time without a heartbeat after which a follower starts an election, in milliseconds."),
     row("initial-election-tick-advance", Bool, "true", Inert, MEMBER, "No effect: kv does not count election ticks."),
+    row("host", List, "", Full, MEMBER, "Names or IP addresses of this machine. Short for the four --listen and --advertise URLs, with ports 2379 and 2380, and https if there are certificates. With a name, the member listens on all addresses."),
     row("listen-peer-urls", Urls, "http://localhost:2380", Full, MEMBER, "URLs to listen on for other members."),
     row("listen-client-urls", Urls, "http://localhost:2379", Full, MEMBER, "URLs to listen on for clients (gRPC and HTTP)."),
     row("listen-client-http-urls", Urls, "", Full, MEMBER, "URLs to listen on for HTTP clients. --listen-client-urls then serves only gRPC."),
@@ -134,6 +135,7 @@ pub const FLAGS: &[Flag] = &[
     row("keep-history", Duration, "0s", Full, CLUSTERING, "Compactions keep the changes of this period, such as 72h, unless the store is near its quota or memory limit. Set it on all members."),
     row("v2-deprecation", Choice(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "write-only", Inert, CLUSTERING, "No effect. Deprecated."),
 
+    row("cluster-key-file", Text, "", Full, SECURITY, "Key file from 'kv cert init'. The member issues and renews its own certificates, and requires certificates from clients and members. Certificate flags override it for their port."),
     row("cert-file", Text, "", Full, SECURITY, "Server certificate for clients."),
     row("key-file", Text, "", Full, SECURITY, "Private key of --cert-file."),
     row("client-cert-auth", Bool, "false", Full, SECURITY, "Require a certificate from clients."),
