@@ -43,6 +43,7 @@ Programs:
   adopt        Move from etcd to kv, and back
   proxy        Proxy between a cluster and many clients
   bench        Measure the performance of a cluster (like benchmark)
+  cert         Create the key of a cluster, and certificates for its clients
   local        Run a cluster on this machine, for learning and for tests
   discovery    Let the members of a new cluster find each other
   completions  Print the completion script for bash, zsh, fish or powershell

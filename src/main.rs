@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use kv_cli::complete::shells;
 use kv_server::discovery;
-use kv_tools::{adopt, bench, etcdutl, local};
+use kv_tools::{adopt, bench, cert, etcdutl, local};
 
 mod about;
 mod allocator;
@@ -54,6 +54,7 @@ fn main() -> ExitCode {
             etcdutl::main(args)
         }
         "bench" => bench::main(args),
+        "cert" => cert::main(args),
         "discovery" => discovery::serve::main(args),
         "local" => local::main(args.into_iter().skip(1)),
         // A client command or flag implies `ctl`: `kv get key` is `kv ctl get key`.

@@ -13,13 +13,13 @@ use kv_server::discovery::serve;
 use kv_server::flags;
 use kv_server::flags::{Flag, Kind, Support};
 use kv_tools::etcdutl::Utl;
-use kv_tools::{adopt, bench, local};
+use kv_tools::{adopt, bench, cert, local};
 
 /// The names under which the executable can be invoked.
 pub(crate) const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
 
 /// Returns the definition of each program, with the argument of `kv` that selects it.
-pub(crate) fn family() -> [(&'static str, Command); 8] {
+pub(crate) fn family() -> [(&'static str, Command); 9] {
     let port = Arg::new("port").long("port");
     let port = port.help("Port for clients on localhost; other members use the next one");
     [
@@ -29,6 +29,7 @@ pub(crate) fn family() -> [(&'static str, Command); 8] {
         ("adopt", adopt::command()),
         ("proxy", kv_proxy::command()),
         ("bench", bench::command()),
+        ("cert", cert::command()),
         ("local", local::command()),
         ("discovery", serve::command()),
     ]
@@ -61,6 +62,7 @@ const ABOUT: &[(&str, &str)] = &[
     ("adopt", "Move from etcd to kv, and back"),
     ("proxy", "Proxy between a cluster and many clients"),
     ("bench", "Measure the performance of a cluster"),
+    ("cert", "Create a cluster key and client certificates"),
     ("local", "Run a cluster on this machine"),
     ("discovery", "Discovery service for new clusters"),
 ];

@@ -5,9 +5,11 @@
 //! | [`etcdutl`] | `kv utl` and `etcdutl`: snapshots and data directories |
 //! | [`adopt`] | `kv adopt`: the move from etcd |
 //! | [`bench`] | `kv bench` and `benchmark`: the load generator |
+//! | [`cert`] | `kv cert`: the cluster key and client certificates |
 //! | [`local`] | `kv local`: a cluster on one machine |
 
 pub mod adopt;
 pub mod bench;
+pub mod cert;
 pub mod etcdutl;
 pub mod local;

@@ -4,6 +4,7 @@ mod auth_attacks;
 mod auth_consistency;
 mod auth_matrix;
 mod client_library;
+mod cluster_key;
 mod gateway;
 mod history_service;
 mod locks;

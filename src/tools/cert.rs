@@ -1,0 +1,181 @@
+//! `kv cert`: creates and rotates a cluster key file, and issues client certificates from it.
+//!
+//! The commands work on files only. Running members and clients reload these files, so each is replaced atomically.
+
+use std::ffi::OsString;
+use std::fs::{File, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::{fs, io};
+
+use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum, ValueHint, value_parser};
+use kv_cli::failure::Failure;
+use kv_cli::help;
+use kv_cli::voice::Voice;
+use kv_net::tls::ClusterKey;
+
+/// File modes.
+const SECRET: u32 = 0o600;
+const PUBLIC: u32 = 0o644;
+
+/// Create the key of a cluster, and certificates for its clients
+#[derive(Parser)]
+#[command(name = "cert", bin_name = "kv cert", disable_help_subcommand = true)]
+struct Cert {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Create the key file of a new cluster
+    Init {
+        /// File to create, for --cluster-key-file of all members
+        #[arg(value_hint = ValueHint::FilePath)]
+        file: String,
+    },
+    /// Issue a client certificate: NAME.crt, NAME.key and ca.crt
+    Client(Client),
+    /// Replace the key of a running cluster, in three steps
+    Rotate {
+        /// Trust a new key, sign with it, or remove the old key
+        step: Step,
+        /// Key file to change. Copy it to all members after each step
+        #[arg(value_hint = ValueHint::FilePath)]
+        file: String,
+    },
+}
+
+#[derive(Args)]
+struct Client {
+    /// User that the certificate names
+    name: String,
+
+    /// Key file of the cluster
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    cluster_key_file: String,
+
+    /// Days for which the certificate is valid
+    #[arg(long, value_name = "N", default_value_t = 365, value_parser = value_parser!(u32).range(1..=36_500))]
+    days: u32,
+
+    /// Directory for the three files
+    #[arg(long, value_name = "DIR", default_value = ".", value_hint = ValueHint::DirPath)]
+    out: PathBuf,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Step {
+    Add,
+    Switch,
+    Finish,
+}
+
+/// Returns the clap definitions, for help, completion and the manual page.
+pub fn command() -> clap::Command {
+    Cert::command()
+}
+
+/// Runs the program; the first argument is its name.
+pub fn main(args: Vec<OsString>) -> ExitCode {
+    let cert: Cert = match help::parse_own(args) {
+        Ok(cert) => cert,
+        Err(code) => return code,
+    };
+    let advice = match cert.command {
+        Command::Init { file } => init(&file),
+        Command::Client(client) => client.issue(),
+        Command::Rotate { step, file } => rotate(step, &file),
+    };
+    let outcome = advice.map(kv_cli::remark).map_err(Failure::error);
+    kv_cli::end(Voice::Own, outcome)
+}
+
+fn init(file: &str) -> Result<String, String> {
+    let path = Path::new(file);
+    if path.exists() {
+        return Err(format!(
+            "{file} already exists; choose another name, or replace the key with `kv cert rotate`"
+        ));
+    }
+    write(path, SECRET, &ClusterKey::generate()?.to_text())?;
+    Ok(format!(
+        "Created {file}. Keep it secret, copy it to each machine, and start the members with --cluster-key-file."
+    ))
+}
+
+fn rotate(step: Step, file: &str) -> Result<String, String> {
+    let mut key = ClusterKey::read(file)?;
+    let (done, next) = match step {
+        Step::Add => (
+            key.add(),
+            "Then give all clients the new ca.crt from `kv cert client`, and run `kv cert rotate switch`.",
+        ),
+        Step::Switch => (
+            key.switch(),
+            "Then give all clients new certificates from `kv cert client`, and run `kv cert rotate finish`.",
+        ),
+        Step::Finish => (key.finish(), "They then reject the old key."),
+    };
+    done?;
+    write(Path::new(file), SECRET, &key.to_text())?;
+    Ok(format!("Changed {file}. Copy it to all members. {next}"))
+}
+
+impl Client {
+    fn issue(&self) -> Result<String, String> {
+        let name = &self.name;
+        if name.is_empty() || name.contains('/') || name == "ca" {
+            return Err(format!(
+                "invalid name {name:?}: it names two files, so it cannot be empty, be \"ca\" or contain a slash"
+            ));
+        }
+        let path = |file: &str| self.out.join(file).display().to_string();
+        let [cert, key] = ["crt", "key"].map(|extension| path(&format!("{name}.{extension}")));
+        let ca = path("ca.crt");
+        if ClusterKey::read(&key).is_ok() {
+            return Err(format!(
+                "{key} is a cluster key file and would be overwritten; choose another name, or pass --out"
+            ));
+        }
+        let files = ClusterKey::read(&self.cluster_key_file)?.issue_client(name, self.days)?;
+        fs::create_dir_all(&self.out).map_err(|error| unwritable(&self.out, &error))?;
+        write(Path::new(&ca), PUBLIC, &files.ca)?;
+        write(Path::new(&key), SECRET, &files.key)?;
+        write(Path::new(&cert), PUBLIC, &files.cert)?;
+        Ok(format!(
+            "Issued a certificate for {name}. Connect with --cacert={ca} --cert={cert} --key={key}"
+        ))
+    }
+}
+
+fn write(path: &Path, mode: u32, text: &str) -> Result<(), String> {
+    replace(path, mode, text).map_err(|error| unwritable(path, &error))
+}
+
+fn unwritable(path: &Path, error: &io::Error) -> String {
+    format!("cannot write {}: {}", path.display(), kv_cli::reason(error))
+}
+
+/// Creates a file with `mode`, or replaces it atomically. A replaced file keeps its owner and mode, so that a service
+/// can still read it after root has changed it.
+fn replace(path: &Path, mode: u32, text: &str) -> io::Result<()> {
+    // Replace the target of a symbolic link, not the link.
+    let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
+    let temporary = path.with_added_extension("tmp");
+    // An interrupted command may have left this file.
+    let _ = fs::remove_file(&temporary);
+    let mut options = OpenOptions::new();
+    let options = options.write(true).create_new(true).mode(mode);
+    let mut file = options.open(&temporary)?;
+    if let Ok(old) = fs::metadata(&path) {
+        fchown(&file, Some(old.uid()), Some(old.gid()))?;
+        file.set_permissions(old.permissions())?;
+    }
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&temporary, &path)?;
+    File::open(path.parent().unwrap_or(&path))?.sync_all()
+}
