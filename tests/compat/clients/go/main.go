@@ -16,11 +16,12 @@ func main() {
 	ctx := context.Background()
 	ca := x509.NewCertPool()
 	ca.AppendCertsFromPEM(must(os.ReadFile("ca.crt")))
+	own := must(tls.LoadX509KeyPair("app.crt", "app.key"))
 	etcd := must(clientv3.New(clientv3.Config{
 		Endpoints: []string{"https://127.0.0.1:2379"},
 		Username:  "app",
 		Password:  "secret",
-		TLS:       &tls.Config{RootCAs: ca},
+		TLS:       &tls.Config{RootCAs: ca, Certificates: []tls.Certificate{own}},
 	}))
 	defer etcd.Close()
 

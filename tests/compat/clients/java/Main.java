@@ -16,7 +16,8 @@ public class Main {
                 .endpoints("https://127.0.0.1:2379")
                 .user(bytes("app"))
                 .password(bytes("secret"))
-                .sslContext(tls -> tls.trustManager(new File("ca.crt")))
+                .sslContext(tls -> tls.trustManager(new File("ca.crt"))
+                        .keyManager(new File("app.crt"), new File("app.key")))
                 .build()) {
             var kv = etcd.getKVClient();
             var leases = etcd.getLeaseClient();

@@ -5,7 +5,11 @@ async function main() {
   const etcd = new Etcd3({
     hosts: 'https://127.0.0.1:2379',
     auth: { username: 'app', password: 'secret' },
-    credentials: { rootCertificate: readFileSync('ca.crt') },
+    credentials: {
+      rootCertificate: readFileSync('ca.crt'),
+      certChain: readFileSync('app.crt'),
+      privateKey: readFileSync('app.key'),
+    },
   });
 
   await etcd.put('app/color').value('red');

@@ -1,7 +1,8 @@
 import etcd3
 import grpc
 
-etcd = etcd3.client(port=2379, host="127.0.0.1", ca_cert="ca.crt", user="app", password="secret")
+tls = {"ca_cert": "ca.crt", "cert_cert": "app.crt", "cert_key": "app.key"}
+etcd = etcd3.client(port=2379, host="127.0.0.1", **tls, user="app", password="secret")
 
 etcd.put("app/color", "red")
 value, about = etcd.get("app/color")

@@ -3,9 +3,10 @@ use etcd_client::*;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let authority = Certificate::from_pem(std::fs::read("ca.crt")?);
+    let own = Identity::from_pem(std::fs::read("app.crt")?, std::fs::read("app.key")?);
     let options = ConnectOptions::new()
         .with_user("app", "secret")
-        .with_tls(TlsOptions::new().ca_certificate(authority));
+        .with_tls(TlsOptions::new().ca_certificate(authority).identity(own));
     let mut etcd = Client::connect(["https://127.0.0.1:2379"], Some(options)).await?;
 
     etcd.put("app/color", "red", None).await?;
