@@ -84,6 +84,12 @@ pub struct Rules {
     /// If true, membership changes that could cost the cluster its quorum are rejected.
     pub strict: bool,
     pub max_learners: usize,
+    /// How long a member must be silent before a joiner with its name replaces it from another address.
+    pub replace_after: Duration,
+    /// True if the peer port accepts only trusted certificates.
+    pub verifies_peers: bool,
+    /// True if a client port accepts only trusted certificates.
+    pub verifies_clients: bool,
 }
 
 impl Default for Rules {
@@ -91,6 +97,9 @@ impl Default for Rules {
         Rules {
             strict: true,
             max_learners: 1,
+            replace_after: Duration::from_secs(30),
+            verifies_peers: false,
+            verifies_clients: false,
         }
     }
 }

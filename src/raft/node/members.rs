@@ -292,9 +292,14 @@ impl Node {
     /// lost its data. The majority is needed because the new membership takes effect as soon as it is appended, and
     /// must then be committed.
     fn can_replace(&self, id: u64) -> bool {
+        !self.responds(id) && self.has_fit_majority()
+    }
+
+    /// Returns true if a majority of the voters would commit the next entry soon.
+    pub(super) fn has_fit_majority(&self) -> bool {
         let voters: Vec<u64> = self.raft().voter_ids().collect();
         let fit = voters.iter().filter(|id| self.takes_entries(**id));
-        !self.responds(id) && fit.count() > voters.len() / 2
+        fit.count() > voters.len() / 2
     }
 
     /// Returns true if `id` votes, and no majority of the other Raft voters can take the next entry. etcd's check is
@@ -307,7 +312,7 @@ impl Node {
     }
 
     /// Returns true for this member, and for a member that responds to pings.
-    fn responds(&self, id: u64) -> bool {
+    pub(super) fn responds(&self, id: u64) -> bool {
         id == self.identity().member_id || self.peers().is_active(id)
     }
 
@@ -357,7 +362,7 @@ impl Node {
         (*stored.log_id(), stored.membership().clone())
     }
 
-    async fn append_change(&self, change: &MemberChange) -> Result<LogId, Error> {
+    pub(super) async fn append_change(&self, change: &MemberChange) -> Result<LogId, Error> {
         let (log_id, effective) = self.effective();
         let mut voters: BTreeSet<u64> = effective.voter_ids().collect();
         let mut nodes: BTreeMap<u64, Peer> = effective
@@ -406,12 +411,23 @@ impl Node {
                     // data now, and return `LATER`: the caller's retry then updates the voters.
                     let mut peer = nodes[id].clone();
                     peer.joins = true;
+                    peer.name.clear();
                     self.set_peer(*id, peer).await?;
                     return Err(LATER.into());
                 }
             }
             None => return Err(ApiError::MemberNotFound.into()),
         }
+        self.append_members(log_id, voters, nodes).await
+    }
+
+    /// Appends a membership, unless the newest one is no longer that of `log_id`.
+    pub(super) async fn append_members(
+        &self,
+        log_id: Option<entry::LogId>,
+        voters: BTreeSet<u64>,
+        nodes: BTreeMap<u64, Peer>,
+    ) -> Result<LogId, Error> {
         let membership = Membership::new(vec![voters], nodes).map_err(|error| {
             warn!(error = %error, "rejecting member change: the new membership is invalid");
             ApiError::MemberNotFound
@@ -432,11 +448,12 @@ impl Node {
         read_outcome(written.map(|response| response.log_id))
     }
 
-    /// While this member leads, promotes added members to voters once they have caught up.
+    /// While this member leads, promotes added members to voters once they have caught up, and removes abandoned joiners.
     pub(super) async fn promote_added_members(self) {
         loop {
             self.0.pinged.notified().await;
             self.promote_added_member().await;
+            self.remove_abandoned_joiner().await;
         }
     }
 
@@ -451,7 +468,7 @@ impl Node {
         let joining = effective
             .nodes()
             .find(|(id, peer)| peer.joins && !self.has_vote(**id) && self.has_caught_up(**id));
-        let Some(id) = joining.map(|(id, _)| *id) else {
+        let Some((&id, peer)) = joining else {
             return;
         };
         self.ping_active_members().await;
@@ -462,6 +479,8 @@ impl Node {
         if self.takes_entries(id) && self.append_change(&promotion).await.is_ok() {
             info!(
                 "added-peer-id" = format!("{id:x}"),
+                name = peer.name,
+                "peer-urls" = peer.peer_urls.join(","),
                 "the added member has caught up and is now a voter"
             );
         }

@@ -9,6 +9,7 @@ mod capacity;
 mod components;
 mod directory;
 mod election;
+mod joins;
 mod leaders;
 mod leases;
 mod local_writes;

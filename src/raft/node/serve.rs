@@ -338,6 +338,11 @@ impl Connection {
                 let changed = self.on_main(async move |node| node.lead_change(&change).await);
                 Answer::Changed(changed.await?)
             }
+            Ask::Join(join) => {
+                let id = self.from;
+                let joined = self.on_main(async move |node| node.lead_join(id, &join).await);
+                Answer::Joined(joined.await?)
+            }
             Ask::Hello(_) => Answer::Greeting(node.greet(self.from)),
             Ask::Renew(request) => {
                 let renewal = request.clone();

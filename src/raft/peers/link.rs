@@ -177,7 +177,7 @@ impl Links {
     /// Returns the ID of the member that responds at the address of member `id`. The request is sent as `sender`, which
     /// must be an ID that no founding member knows. Otherwise a waiting founder would count the sender as a co-founder,
     /// and start a cluster.
-    pub(crate) async fn member_at_address(&self, id: u64, sender: u64) -> Option<u64> {
+    pub(crate) async fn member_at_address(&self, id: u64, sender: u64) -> io::Result<u64> {
         let sender = Identity {
             member_id: sender,
             ..self.own
@@ -185,9 +185,9 @@ impl Links {
         let opening = self.connect.open(sender, id, Lane::Hello);
         let hello = Ask::Hello(Hello { non_founder: false });
         let asked = async { ask_once(opening.await?, hello).await };
-        match tokio::time::timeout(self.timeout, asked).await {
-            Ok(Ok(Answer::Greeting(greeting))) => Some(greeting.member_id),
-            _ => None,
+        match tokio::time::timeout(self.timeout, asked).await?? {
+            Answer::Greeting(greeting) => Ok(greeting.member_id),
+            _ => Err(io::ErrorKind::InvalidData.into()),
         }
     }
 

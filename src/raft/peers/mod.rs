@@ -47,7 +47,9 @@ struct Peer {
     connections: usize,
     /// The number of consecutive pings to the peer that have failed.
     missed: u32,
-    /// When the first of the consecutive failed pings occurred, or when the silence was last logged.
+    /// When the first of the consecutive failed pings occurred.
+    inactive_since: Option<Uptime>,
+    /// Like `inactive_since`, but restarts whenever the silence is logged.
     silent_since: Option<Uptime>,
     trips: RoundTrips,
 }
@@ -59,6 +61,7 @@ impl Peers {
         let peer = peers.entry(id).or_default();
         peer.pong.clone_from(pong);
         peer.missed = 0;
+        peer.inactive_since = None;
         peer.silent_since = None;
         peer.active_since
             .replace(peer.active_since.unwrap_or(now))
@@ -71,6 +74,7 @@ impl Peers {
         let peer = peers.entry(id).or_default();
         peer.missed += 1;
         peer.trips.missed += 1;
+        peer.inactive_since.get_or_insert(now);
         peer.silent_since.get_or_insert(now);
         peer.active_since.take().is_some()
     }
@@ -139,6 +143,13 @@ impl Peers {
     /// Returns true if at least the last two pings failed. A single failure has many harmless causes.
     pub fn is_silent(&self, id: u64) -> bool {
         self.is(id, |peer| peer.missed > 1)
+    }
+
+    /// Returns for how long all pings to the member have failed.
+    pub(super) fn silence(&self, id: u64, now: Uptime) -> Duration {
+        let peers = self.known.lock();
+        let since = peers.get(&id).and_then(|peer| peer.inactive_since);
+        since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
 
     /// Returns true if a majority of the voters responds, but reports that its own pings to this member fail.

@@ -14,6 +14,7 @@
 //! The finding ends the process. It is saved in a file, the [`Note`], which is deleted when the last old file has been
 //! moved. So the next start continues an interrupted repair.
 
+mod join_flag;
 mod joining;
 
 use std::path::{Path, PathBuf};
@@ -22,17 +23,19 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kv_base::{Fault, tables};
+use kv_runtime::clock::Clock;
 use kv_storage::disk::Disk;
 use kv_storage::{disk, successor, wal};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+pub use self::join_flag::{Locate, Obstacle, Roster};
 pub use self::joining::Joining;
 use super::identity::Identity;
 use super::node::Node;
 use super::options::{Environment, Options};
 use super::start::data_dir::SAVED_PREFIX;
-use super::start::initial::{Initial, InitialState};
+use super::start::initial::{Initial, InitialCluster, InitialState};
 use super::start::newcomer::{Find, KnownMember, Newcomer};
 use super::start::{data_dir, newcomer};
 
@@ -131,6 +134,32 @@ impl Repair {
             }
             _ => self.resume(initial, now, &joining).await,
         }
+    }
+
+    /// Like [`Repair::identify`], for a member with `--join`. It never founds a cluster.
+    pub async fn identify_or_join(
+        &self,
+        initial: &Initial,
+        locate: &Locate<'_>,
+        clock: &dyn Clock,
+        joining: Joining<'_, '_>,
+    ) -> Result<InitialState, Fault> {
+        let initial = &Initial {
+            cluster: InitialCluster::parse(""),
+            state: InitialState::Existing(None),
+            ..initial.clone()
+        };
+        let is_blank = data_dir::is_blank(&*self.disk, &self.data_dir, Some(&self.wal))?;
+        let admitted = self.waiting_member(initial);
+        if self.note()?.is_some() || !is_blank && admitted.is_none() {
+            return self.identify(initial, clock.wall_ms(), joining).await;
+        }
+        let own = join_flag::join(initial, admitted, locate, clock, &joining).await?;
+        if admitted.is_some_and(|admitted| admitted != own) {
+            // The empty log has the former identity.
+            self.write(REMOVED, clock.wall_ms(), &newcomer::removed_message())?;
+        }
+        Ok(InitialState::Existing(Some(own)))
     }
 
     /// Asks the other members to replace this member. Their leader does that only with a quorum without this member.
@@ -312,7 +341,7 @@ async fn address_is_ours(node: &Node, known: &KnownMember) -> bool {
         }
     }
     let there = node.links().member_at_address(id, own).await;
-    there.is_none_or(|there| there == own)
+    !there.is_ok_and(|there| there != own)
 }
 
 /// Waits until another member answers.

@@ -66,8 +66,8 @@ use crate::peers::wire::{Connect, Frames, Lane, Wire, send, write_frame};
 /// The timeout for one response from another member.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest and the longest pause between two attempts to reach the other members.
-const MIN_PAUSE: Duration = Duration::from_millis(50);
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+pub(crate) const MIN_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long a majority of the founders waits for the remaining founders. The wait is longer for a process that accepts
 /// connections but does not respond: that process is still starting, and may have the cluster's data.
@@ -85,7 +85,7 @@ const LOCAL_TIMEOUT: Duration = Duration::from_millis(500);
 const STRANGER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The interval between log messages while a member without a log waits for the other members.
-const LOG_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a running cluster may take to admit a member.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -112,7 +112,7 @@ pub struct Newcomer {
     /// Notified when `waiting` or `met_non_founder` changes.
     changed: Notify,
     /// Cancelled once it is decided how this member starts.
-    decided: CancellationToken,
+    pub(crate) decided: CancellationToken,
 }
 
 /// This member's identity and the membership, as reported by the other members.
@@ -363,6 +363,11 @@ impl Newcomer {
         }
     }
 
+    /// The peer URLs of the other members, for messages.
+    pub(crate) fn other_urls(&self) -> String {
+        self.urls_of(&self.others)
+    }
+
     fn urls_of(&self, ids: &BTreeSet<u64>) -> String {
         Vec::from_iter(ids.iter().map(|id| &*self.urls[id])).join(" and ")
     }
@@ -419,7 +424,7 @@ impl Newcomer {
         answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    fn ask_all(
+    pub(crate) fn ask_all(
         &self,
         own: Identity,
         lane: Lane,
@@ -453,13 +458,7 @@ impl Newcomer {
                     let begin = Change::Begin(own.member_id);
                     let (identity, verdict) = match former.request_admission(own, begin).await {
                         Verdict::KnownMember if !wait.is_zero() => {
-                            warn!(
-                                "member-id" = format!("{:x}", own.member_id),
-                                "this member has run before, but its data is missing or must not be used. If a disk with \
-                                 its data is mounted within {wait:?}, it continues with that; otherwise it gets a new ID \
-                                 and receives all data from the other members"
-                            );
-                            sleep(std::mem::take(&mut wait)).await;
+                            wait_for_disk(own.member_id, std::mem::take(&mut wait)).await;
                             (own, Verdict::Open("its disk was not mounted".into()))
                         }
                         Verdict::KnownMember => (self.own, self.replace(&former).await),
@@ -575,6 +574,16 @@ impl Newcomer {
             sleep(MIN_PAUSE).await;
         }
     }
+}
+
+/// Delays the replacement of member `id`, whose disk may only be mounted late.
+pub(crate) async fn wait_for_disk(id: u64, wait: Duration) {
+    warn!(
+        "member-id" = format!("{id:x}"),
+        "this member has run before, but its data is missing or must not be used. If a disk with its data is mounted \
+         within {wait:?}, it continues with that; otherwise it gets a new ID and receives all data from the other members"
+    );
+    sleep(wait).await;
 }
 
 /// etcd's message to a removed member.

@@ -342,7 +342,7 @@ async fn address_check_does_not_count_as_a_waiting_founder() {
     );
     let waiting = net.newcomer(&founder(&scratch, 2, 3));
     let id = waiting.identity().member_id;
-    assert_eq!(links.member_at_address(id, 77).await, Some(id));
+    assert_eq!(links.member_at_address(id, 77).await.ok(), Some(id));
     let found = waiting.found(&find_none).await;
     assert_eq!(found, Ok(InitialState::Existing(None)), "a cluster exists");
 }

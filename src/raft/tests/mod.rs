@@ -4,6 +4,7 @@ mod calls;
 mod cluster;
 mod data_dir;
 mod isolation;
+mod join_flag;
 mod joining;
 mod leadership;
 mod restarts;

@@ -1,10 +1,11 @@
-//! Validates the members in `--initial-cluster`.
+//! Validates the members in `--initial-cluster`, and the addresses in `--join`.
 
 use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
 
 use kv_net::Url;
 
-use super::Config;
+use super::{Config, FlagValues};
 
 impl Config {
     /// Returns the initial members by name. For a new cluster, checks this member's entry against its peer URLs.
@@ -53,6 +54,34 @@ impl Config {
     }
 }
 
+/// Parses `--join`. An address without a scheme gets that of this member's peer URL, and by default port 2380.
+pub(super) fn join_urls(typed: &FlagValues) -> Result<Vec<Url>, String> {
+    let own = typed.urls("initial-advertise-peer-urls");
+    let is_secure = own.iter().any(Url::is_secure);
+    let scheme = if is_secure { "https" } else { "http" };
+    let parse = |address: &str| {
+        let url = if address.contains("://") {
+            address.to_string()
+        } else if address.parse::<Ipv6Addr>().is_ok() {
+            format!("{scheme}://[{address}]:2380")
+        } else if address.contains(':') && !address.ends_with(']') {
+            format!("{scheme}://{address}")
+        } else {
+            format!("{scheme}://{address}:2380")
+        };
+        Url::parse(&url).map_err(|error| {
+            format!("invalid --join {address:?}: {error}; expected a peer URL or host[:port]")
+        })
+    };
+    match typed.text("join") {
+        "" => Ok(Vec::new()),
+        text if text.split(',').any(|address| address.trim().is_empty()) => {
+            Err(format!("invalid --join {text:?}: remove the empty address"))
+        }
+        text => text.split(',').map(str::trim).map(parse).collect(),
+    }
+}
+
 /// Returns the URL with its host name resolved. `localhost`, IP addresses and Unix sockets are unchanged.
 pub(crate) fn resolved(url: &Url, resolve: &dyn Fn(&str) -> Option<String>) -> String {
     if url.can_be_bound() {
@@ -66,7 +95,44 @@ pub(crate) fn resolved(url: &Url, resolve: &dyn Fn(&str) -> Option<String>) -> S
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::config;
+    use super::super::tests::{config, typed};
+    use super::*;
+
+    #[test]
+    fn join_completes_bare_addresses() {
+        let secure = "--initial-advertise-peer-urls=https://b:1";
+        let cases = [
+            ("--join=a,c:7", "http://a:2380 http://c:7"),
+            ("--join=::1,[::2]", "http://[::1]:2380 http://[::2]:2380"),
+            ("--join=[::1]:7", "http://[::1]:7"),
+            (
+                &*format!("--join=a,http://c:7 {secure}"),
+                "https://a:2380 http://c:7",
+            ),
+        ]
+        .map(|(line, urls)| (config(&format!("--name=b {line}")).join, urls));
+        for (join, urls) in cases {
+            let join = Vec::from_iter(join.iter().map(Url::to_string));
+            assert_eq!(join.join(" "), urls);
+        }
+    }
+
+    #[test]
+    fn join_needs_a_name_and_excludes_other_ways_to_start() {
+        for (line, reason) in [
+            ("--join=a", "--join needs --name"),
+            ("--name=b --join=a,", "empty address"),
+            ("--name=b --join=ftp://a:1", "expected a peer URL"),
+            ("--name=b --join=a --discovery-srv=x", "cannot be combined"),
+            (
+                "--name=b --join=a --initial-cluster=b=http://b:1",
+                "cannot be combined",
+            ),
+        ] {
+            let error = Config::check(&typed(line)).expect_err(line);
+            assert!(error.contains(reason), "{line}: {error}");
+        }
+    }
 
     #[test]
     fn a_new_member_must_be_listed_in_the_initial_cluster() {

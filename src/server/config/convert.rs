@@ -14,7 +14,7 @@ use kv_state::machine::command::Quota;
 use super::logged::Logged;
 use super::proxy::Mode;
 use super::source::{Directory, Domain, Service, Source};
-use super::{AuthToken, Config, FlagValues, Retention, gates, host, proxy};
+use super::{AuthToken, Config, FlagValues, Retention, bootstrap, gates, host, proxy};
 use crate::flags::Value;
 use crate::{flags, traces};
 
@@ -71,6 +71,7 @@ pub(crate) fn convert(typed: &FlagValues) -> Result<Config, String> {
         initial_cluster: InitialCluster::parse(typed.text("initial-cluster")),
         discovery: discovery(typed),
         existing: typed.text("initial-cluster-state") == "existing",
+        join: bootstrap::join_urls(typed)?,
         wait_for_disk: duration(typed, "wait-for-disk"),
         force_new_cluster: typed.bool("force-new-cluster"),
         strict_reconfig: typed.bool("strict-reconfig-check"),

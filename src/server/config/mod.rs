@@ -85,6 +85,8 @@ pub struct Config {
     /// How to discover the initial members if `initial_cluster` does not list them.
     pub(crate) discovery: Option<Source>,
     pub(crate) existing: bool,
+    /// The peer URLs of `--join`. A member that has any never founds a cluster.
+    pub(crate) join: Vec<Url>,
     /// How long a member without its data waits for its disk to be mounted, before it copies the data from the cluster.
     pub(crate) wait_for_disk: Duration,
     pub(crate) force_new_cluster: bool,

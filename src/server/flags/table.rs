@@ -103,6 +103,7 @@ pub const FLAGS: &[Flag] = &[
     row("initial-cluster-state", Choice(&["new", "existing"]), "new", Full, CLUSTERING, "'new' to create a cluster, 'existing' to join one. Ignored if the member already has data."),
     row("initial-cluster-token", Text, "etcd-cluster", Full, CLUSTERING, "Token for the ID of the new cluster. Clusters with the same members need different tokens."),
     row("advertise-client-urls", Urls, "http://localhost:2379", Full, CLUSTERING, "Client URLs of this member, as clients and other members reach it."),
+    row("join", Text, "", Full, CLUSTERING, "Members of a running cluster to join, as peer URLs or host[:port],… This member replaces a dead one with its --name. Ignored if the member already has data."),
     row("discovery", Text, "", Full, CLUSTERING, "Discovery URL: a directory in the v2 API of another cluster, where new members register."),
     row("discovery-proxy", Text, "", Full, CLUSTERING, "HTTP proxy for requests to the discovery URL."),
     row("serve-discovery", Bool, "false", Full, CLUSTERING, "Run a discovery service: /new?size=3 creates a discovery URL."),

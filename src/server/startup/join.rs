@@ -1,14 +1,19 @@
 //! Finds the ID of a member without data in a running cluster, by its peer URLs. The cluster then decides whether the
-//! member may start with that ID: see `raft/start/newcomer.rs`.
+//! member may start with that ID: see `raft/start/newcomer.rs`. Also finds the cluster at the addresses of `--join`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::slice;
+use std::error::Error;
 use std::time::Duration;
+use std::{io, iter, slice};
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use http::StatusCode;
+use kv_api::etcdserverpb::Member;
 use kv_base::release::CLUSTER_VERSION;
 use kv_net::dns::resolve;
-use kv_net::{Dialer, Page, Url};
+use kv_net::{Dialer, Page, Url, tls};
+use kv_raft::repair::{Obstacle, Roster};
 use kv_raft::{Identity, KnownMember};
 use kv_runtime::blocking::blocking;
 use serde::Deserialize;
@@ -19,6 +24,10 @@ use crate::startup::peer_dialer;
 use crate::tasks::version;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The timeout for an address of `--join`. It is short, because another waiting joiner accepts connections without
+/// responding, and delays the next attempt.
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Members = BTreeMap<String, Vec<Url>>;
 
@@ -46,8 +55,13 @@ struct MemberList {
     removed: Vec<u64>,
 }
 
-/// The addresses of the other members in `--initial-cluster`.
+/// The addresses of the other members in `--join` or `--initial-cluster`.
 pub(crate) fn others(config: &Config) -> Vec<Url> {
+    if !config.join.is_empty() {
+        let mut others = config.join.clone();
+        others.retain(|url| !config.advertise_peer.contains(url));
+        return others;
+    }
     // As in etcd, a member with data ignores an invalid value. For a member without data, `Config::bootstrap_members`
     // reports the error.
     let Ok(members) = config.initial_cluster.members() else {
@@ -55,6 +69,67 @@ pub(crate) fn others(config: &Config) -> Vec<Url> {
     };
     let others = members.iter().filter(|(name, _)| **name != config.name);
     others.flat_map(|(_, urls)| urls).cloned().collect()
+}
+
+/// Returns the first member list that one of the `others` sends. A rejected certificate counts only if none does.
+pub(crate) async fn locate(dialer: &Dialer, others: &[Url]) -> Result<Roster, Obstacle> {
+    if others.is_empty() {
+        let reason = "--join lists only this member; add another one, or remove the flag to create a cluster";
+        return Err(Obstacle::Rejected(reason.into()));
+    }
+    let asks = others.iter().map(|url| fetch_roster(dialer, url));
+    let mut answers: FuturesUnordered<_> = asks.collect();
+    let (mut reasons, mut rejection) = (Vec::new(), None);
+    while let Some(answer) = answers.next().await {
+        match answer {
+            Ok(roster) => return Ok(roster),
+            Err(Obstacle::Wait(reason)) => reasons.push(reason),
+            Err(rejected) => rejection = Some(rejected),
+        }
+    }
+    let reason = format!("no address of --join answers: {}", reasons.join("; "));
+    Err(rejection.unwrap_or(Obstacle::Wait(reason)))
+}
+
+async fn fetch_roster(dialer: &Dialer, url: &Url) -> Result<Roster, Obstacle> {
+    let page = dialer.get(&url.target(), "/members", LOCATE_TIMEOUT).await;
+    let page = page.map_err(|error| obstacle(url, &error))?;
+    let Some(list) = read_members(&page).filter(|list| !list.rows.is_empty()) else {
+        return Err(Obstacle::Wait(format!(
+            "{url} sent no member list ({}): the member is still starting, or this is not its peer port",
+            page.status
+        )));
+    };
+    let members = list.rows.into_iter().map(|row| Member {
+        id: row.id,
+        peer_ur_ls: row.peer_urls,
+        client_ur_ls: row.client_urls,
+        ..Member::default()
+    });
+    Ok(Roster {
+        cluster_id: list.cluster_id,
+        members: members.collect(),
+    })
+}
+
+/// Describes a failed request. Waiting does not help if either side has rejected a certificate.
+fn obstacle(url: &Url, error: &io::Error) -> Obstacle {
+    if tls::mismatch(error).is_some() {
+        return Obstacle::Rejected(format!("{url}: {error}"));
+    }
+    // With TLS 1.3, the other side rejects a certificate after the handshake. hyper reports that only as a cause.
+    let causes = iter::successors(Some(error as &dyn Error), |&error| error.source());
+    let reason = Vec::from_iter(causes.map(ToString::to_string)).join(": ");
+    let is_refused = reason.contains("remote error: tls") && reason.contains("certificate");
+    if !is_refused && tls::rejection(error).is_none() {
+        return Obstacle::Wait(format!("{url}: {reason}"));
+    }
+    let advice = if reason.contains("expired") {
+        "check the clocks of both machines, and the dates of the certificate"
+    } else {
+        "all members need peer certificates for their hosts from a CA that the others trust"
+    };
+    Obstacle::Rejected(format!("{url}: {reason}; {advice}"))
 }
 
 /// Fetches the member list from `other`, and finds the member that has this member's peer URLs.

@@ -22,7 +22,8 @@ use kv_base::Fault;
 use kv_base::release::VERSION;
 use kv_net::dns::resolve;
 use kv_net::flow::BUDGET;
-use kv_net::{Bound, Dialer, Settings, Url};
+use kv_net::tls::Acceptor;
+use kv_net::{Bound, Settings, Url};
 use kv_raft::repair::{Joining, Receive};
 use kv_raft::{Connect, Fatal, Node};
 use kv_runtime::blocking::blocking;
@@ -200,7 +201,7 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, StartError>
     let initial = initial(config, &tls, &sockets.peer).await?;
     log_line::log(config, has_data);
     wait_for_directory(config).await;
-    let node = start_member(config, &tls.dialer, initial, threads).await?;
+    let node = start_member(config, &tls, initial, threads).await?;
     listener.close().await;
     Ok(Started {
         node,
@@ -296,12 +297,13 @@ async fn initial(
         None
     };
     let config = found.as_ref().unwrap_or(config);
+    let joins = !config.join.is_empty();
     let mut initial = kv_raft::Initial {
         name: config.name.clone(),
         cluster: config.initial_cluster.clone(),
         token: config.token.clone(),
         // Discovery lists the founders only once. Later, a member with an empty log waits for the other founders.
-        state: if config.existing || !blank && config.discovery.is_some() {
+        state: if config.existing || joins || !blank && config.discovery.is_some() {
             kv_raft::InitialState::Existing(None)
         } else {
             kv_raft::InitialState::New
@@ -312,7 +314,7 @@ async fn initial(
     if !blank && config.force_new_cluster {
         return Ok(initial);
     }
-    let members = if blank {
+    let members = if blank && !joins {
         let known = config.clone();
         let members = blocking(move || known.bootstrap_members(&resolve)).await;
         members.map_err(Fault::Misconfigured)?
@@ -322,7 +324,7 @@ async fn initial(
     let callers = Callers::default();
     let find = || {
         let callers = Vec::from_iter(callers.lock().iter().cloned());
-        match blank {
+        match blank && !joins {
             // The flags of a cluster's first member list no others, so ask those that have connected.
             _ if others.is_empty() && !callers.is_empty() => {
                 async move { repair::find(config, &tls.dialer, &callers).await }.boxed()
@@ -347,7 +349,7 @@ async fn initial(
         .boxed()
     };
     let connect: Arc<dyn Connect> = Arc::new(PeerDialer::new(tls.dialer.clone()));
-    let (now, wait) = (RealClock::new().wall_ms(), config.wait_for_disk);
+    let (clock, wait) = (RealClock::new(), config.wait_for_disk);
     let repair = repair::of(config);
     let joining = Joining {
         connect: &connect,
@@ -355,8 +357,13 @@ async fn initial(
         wait,
         receive,
     };
-    let state = repair.identify(&initial, now, joining);
-    initial.state = state.await?;
+    initial.state = if joins {
+        let locate = || join::locate(&tls.dialer, &others).boxed();
+        let state = repair.identify_or_join(&initial, &locate, &clock, joining);
+        state.await?
+    } else {
+        repair.identify(&initial, clock.wall_ms(), joining).await?
+    };
     Ok(initial)
 }
 
@@ -370,6 +377,7 @@ fn raft_options(config: &Config, initial: kv_raft::Initial) -> kv_raft::Options 
         rules: kv_raft::Rules {
             strict: config.strict_reconfig,
             max_learners: config.max_learners,
+            ..kv_raft::Rules::default()
         },
         version: VERSION.to_string(),
         timing: kv_raft::Timing {
@@ -399,21 +407,31 @@ fn raft_options(config: &Config, initial: kv_raft::Initial) -> kv_raft::Options 
 /// Starts the member from its data directory or, if it has no data yet, as the new member that `initial` describes.
 async fn start_member(
     config: &Config,
-    dialer: &Dialer,
+    tls: &Tls,
     initial: kv_raft::Initial,
     threads: Threads,
 ) -> Result<Node, Fault> {
-    let mut environment = kv_raft::Environment::real(Arc::new(PeerDialer::new(dialer.clone())));
+    let dialer = PeerDialer::new(tls.dialer.clone());
+    let mut environment = kv_raft::Environment::real(Arc::new(dialer));
     environment.threads = Some(threads);
     environment.fatal = Fatal::new(|fault| {
         error!(error = %fault, "stopping: this member cannot continue");
         repair::restart_after(fault);
         std::process::exit(1);
     });
-    let options = raft_options(config, initial);
+    let mut options = raft_options(config, initial);
+    options.rules.verifies_clients = verifies(tls.client.as_deref());
+    options.rules.verifies_peers =
+        verifies(tls.peer.as_deref()) && config.listen_peer.iter().all(Url::is_secure);
     repair::wait_for_space(config).await;
     let started = kv_raft::repair::start(options, environment).await;
     started.inspect_err(repair::restart_after)
+}
+
+/// Returns true if a port with this acceptor requires a trusted certificate.
+fn verifies(acceptor: Option<&Acceptor>) -> bool {
+    let options = acceptor.map(Acceptor::options);
+    options.is_some_and(|options| options.client_cert_auth || !options.trusted_ca.is_empty())
 }
 
 /// Waits for a signal, or until the cluster has removed this member.

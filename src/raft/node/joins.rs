@@ -1,0 +1,209 @@
+//! The leader's side of `--join`. `repair/join_flag.rs` has the joiner's side.
+//!
+//! All checks come before the change, which is one log entry. It adds the joiner without a vote, and removes the dead
+//! member that the joiner replaces. `members.rs` promotes the joiner when it has caught up. Until then, the quorum does
+//! not depend on it, so a joiner that is stuck blocks no other change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kv_api::error::{ApiError, Error};
+use kv_api::etcdserverpb::{Member, MemberRemoveRequest};
+use kv_api::kvpb::joined::Obstacle;
+use kv_api::kvpb::member_change::Change;
+use kv_api::kvpb::{Join, Joined, MemberChange};
+use kv_base::text::format_duration;
+use kv_state::cluster::Cluster;
+use tracing::{info, warn};
+
+use super::Node;
+use crate::log::entry::Peer;
+
+/// How far a joiner's clock may be off. No drift explains an hour, and certificates and the history depend on the time.
+const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(3600);
+
+/// A joiner that is silent for this long before its promotion is removed. The time is enough for a reboot.
+const ABANDONED_AFTER: Duration = Duration::from_secs(300);
+
+impl Node {
+    /// Adds the joiner `id`, or returns the obstacle. Fails unless this member leads.
+    pub(super) async fn lead_join(&self, id: u64, join: &Join) -> Result<Joined, Error> {
+        if !self.is_leader() {
+            return Err(ApiError::NoLeader.into());
+        }
+        let obstacle = self.add_joiner(id, join).await.err();
+        Ok(Joined { obstacle })
+    }
+
+    async fn add_joiner(&self, id: u64, join: &Join) -> Result<(), Obstacle> {
+        // The response to an earlier request was lost.
+        if self.cluster().member(id).is_some() {
+            return Ok(());
+        }
+        self.check_clock(join)?;
+        // An address that does not answer must not delay other changes, so check it without the permit.
+        let reached = self.reach(id, join).await;
+        let _one_at_a_time = self.changing().acquire().await.expect("never closed");
+        // A member may have crashed since its last regular ping.
+        self.ping_active_members().await;
+        let (log_id, effective) = self.effective();
+        let is_applied = self.state().index() >= log_id.map_or(0, |id| id.index());
+        let cluster = self.machine().cluster.clone();
+        if !is_applied || cluster.check_new(id).is_err() {
+            let reason = "another change of members is in progress";
+            return Err(Obstacle::Wait(reason.into()));
+        }
+        let former = self.predecessor(&cluster, join)?;
+        // A known address is one that the operator has chosen, and the joiner proves that no other process runs there.
+        let is_known_address = former.is_some_and(|former| shares_address(former, join));
+        if !is_known_address {
+            self.check_peer_port()?;
+        }
+        reached?;
+        if let Some(former) = former.filter(|_| !is_known_address) {
+            self.check_silence(former)?;
+        }
+        if !self.has_fit_majority() {
+            let reason = "no quorum: a majority of the members must run and be healthy";
+            return Err(Obstacle::Wait(reason.into()));
+        }
+
+        let stays = |id: u64| former.is_none_or(|former| former.id != id);
+        let voters = BTreeSet::from_iter(effective.voter_ids().filter(|id| stays(*id)));
+        let nodes = effective.nodes().filter(|(id, _)| stays(**id));
+        let mut nodes = BTreeMap::from_iter(nodes.map(|(id, peer)| (*id, peer.clone())));
+        let joiner = Peer {
+            peer_urls: join.peer_urls.clone(),
+            name: join.name.clone(),
+            joins: true,
+        };
+        nodes.insert(id, joiner);
+        let appended = self.append_members(log_id, voters, nodes).await;
+        appended.map_err(|error| Obstacle::Wait(error.to_string()))?;
+        info!(
+            name = join.name,
+            "peer-urls" = join.peer_urls.join(","),
+            "added-peer-id" = format!("{id:x}"),
+            "removed-peer-id" = former.map(|former| format!("{:x}", former.id)),
+            "removed-peer-urls" = former.map(|former| former.peer_ur_ls.join(",")),
+            "added a member that asked to join"
+        );
+        Ok(())
+    }
+
+    fn check_clock(&self, join: &Join) -> Result<(), Obstacle> {
+        let difference = self.clock().wall_ms().abs_diff(join.wall_time_ms);
+        let difference = Duration::from_secs(difference / 1000);
+        if difference <= MAX_CLOCK_DIFFERENCE {
+            return Ok(());
+        }
+        Err(Obstacle::Rejected(format!(
+            "the clock of this machine differs from the leader's by {}; correct the wrong one",
+            format_duration(difference)
+        )))
+    }
+
+    /// Checks that the joiner responds at its peer URLs. A new host name may resolve only later, so the joiner waits.
+    async fn reach(&self, id: u64, join: &Join) -> Result<(), Obstacle> {
+        self.links().learn(id, &join.peer_urls);
+        // No member has the sender's ID `!id`, because `id` is random.
+        let reason = match self.links().member_at_address(id, !id).await {
+            Ok(there) if there == id => return Ok(()),
+            Ok(there) => format!("member {there:x} answers there"),
+            Err(error) => error.to_string(),
+        };
+        Err(Obstacle::Wait(format!(
+            "the leader cannot reach this member at {}: {reason}; check --host or --initial-advertise-peer-urls, DNS \
+             and the firewall",
+            join.peer_urls.join(",")
+        )))
+    }
+
+    /// Returns the member that the joiner replaces: the one with its name, or one at its address that has no name yet.
+    fn predecessor<'c>(
+        &self,
+        cluster: &'c Cluster,
+        join: &Join,
+    ) -> Result<Option<&'c Member>, Obstacle> {
+        let at_address = cluster.members().find(|old| shares_address(old, join));
+        // etcd allows several members with one name.
+        let named = cluster.members().filter(|old| old.name == join.name);
+        match at_address.or(named.max_by_key(|old| self.responds(old.id))) {
+            Some(old) if !old.name.is_empty() && old.name != join.name => {
+                Err(Obstacle::Rejected(format!(
+                    "the address {} is in use by member {:?}; advertise another one, or take that name to replace it",
+                    old.peer_ur_ls.join(","),
+                    old.name
+                )))
+            }
+            Some(old) if self.responds(old.id) => Err(Obstacle::Rejected(format!(
+                "the name {:?} is in use by the running member at {}; choose another --name, or stop that member to \
+                 replace it",
+                join.name,
+                old.peer_ur_ls.join(",")
+            ))),
+            former => Ok(former),
+        }
+    }
+
+    /// Fails if a join would bypass the credentials that clients need.
+    fn check_peer_port(&self) -> Result<(), Obstacle> {
+        let rules = self.rules();
+        if rules.verifies_peers || !rules.verifies_clients && !self.machine().auth.is_enabled() {
+            return Ok(());
+        }
+        let reason = "clients need credentials, but the peer port verifies no certificates, so anyone could copy the \
+            data with --join; give the members a cluster key or --peer-trusted-ca-file, or first add this one with \
+            \"member add\"";
+        Err(Obstacle::Rejected(reason.into()))
+    }
+
+    fn check_silence(&self, former: &Member) -> Result<(), Obstacle> {
+        let needed = self.rules().replace_after;
+        if self.peers().silence(former.id, self.clock().uptime()) >= needed {
+            return Ok(());
+        }
+        Err(Obstacle::Wait(format!(
+            "member {:?} at {} is replaced once it has been silent for {}",
+            former.name,
+            former.peer_ur_ls.join(","),
+            format_duration(needed)
+        )))
+    }
+
+    /// On the leader, removes a joiner that went silent before its promotion. Never removes a voter, or a member that
+    /// the operator has added: the membership has no name for that.
+    pub(super) async fn remove_abandoned_joiner(&self) {
+        if !self.is_leader() {
+            return;
+        }
+        let Ok(_one_at_a_time) = self.changing().try_acquire() else {
+            return;
+        };
+        let ((_, effective), now) = (self.effective(), self.clock().uptime());
+        let abandoned = effective.nodes().find(|(id, peer)| {
+            let is_joiner = peer.joins && !peer.name.is_empty() && !self.has_vote(**id);
+            is_joiner && self.peers().silence(**id, now) >= ABANDONED_AFTER
+        });
+        let Some((&id, peer)) = abandoned else {
+            return;
+        };
+        let removal = MemberChange {
+            change: Some(Change::Remove(MemberRemoveRequest { id })),
+            ..MemberChange::default()
+        };
+        if self.append_change(&removal).await.is_ok() {
+            warn!(
+                name = peer.name,
+                "peer-urls" = peer.peer_urls.join(","),
+                "removed-peer-id" = format!("{id:x}"),
+                "removed a member that went silent before it had joined; start it again with an empty data directory"
+            );
+        }
+    }
+}
+
+fn shares_address(member: &Member, join: &Join) -> bool {
+    let mut urls = member.peer_ur_ls.iter();
+    urls.any(|url| join.peer_urls.contains(url))
+}
