@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kv_api::etcdserverpb;
 use kv_base::Fault;
-use kv_raft::repair::{Joining, Receive, Repair};
+use kv_raft::repair::{Joining, Obstacle, Receive, Repair, Roster};
 use kv_raft::{
     Connect, Environment, Fatal, Identity, Initial, InitialState, KnownMember, Lane, Newcomer,
     Node, Slice, Wire, repair,
@@ -37,6 +37,12 @@ const SEGMENT_BYTES: u64 = 64 << 10;
 
 /// How long a member without data waits before it is replaced. The wait allows for a disk that is mounted late.
 const WAIT_FOR_DISK: Duration = Duration::from_millis(300);
+
+/// How long a member must be silent before a joiner replaces it. Some killed members return sooner, and most later.
+const REPLACE_AFTER: Duration = Duration::from_millis(500);
+
+/// The start of the exit message of a member whose `--join` was rejected.
+pub const REJECTED: &str = "cannot join: ";
 
 /// Reasons why a server exits: removed, replaced while its disk was missing, stopped, or not in the member list.
 pub const REMOVED: &str = "it was removed";
@@ -71,6 +77,8 @@ pub struct Member {
     pub is_corrupted: bool,
     /// The flags that determine how the member starts with an empty disk.
     pub initial: Initial,
+    /// The member has `--join`.
+    pub joins: bool,
     /// Another member's flags, while this member is wrongly started with them.
     pub borrowed: Option<Initial>,
     /// The member's ID when it last ran.
@@ -125,6 +133,7 @@ impl Member {
             has_disk_fault: false,
             is_corrupted: false,
             initial,
+            joins: false,
             borrowed: None,
             id: None,
             forgotten: BTreeSet::new(),
@@ -205,6 +214,7 @@ impl Member {
         let server = Server {
             host: self.host,
             address,
+            joins: self.joins && self.borrowed.is_none(),
             recorder: recorder.clone(),
             process: self.process.clone(),
             running: running.clone(),
@@ -294,6 +304,10 @@ fn settings(host: Host, initial: &Initial) -> (kv_server::config::Config, kv_raf
     let options = kv_raft::Options {
         data_dir: data_dir(host),
         initial: initial.clone(),
+        rules: kv_raft::Rules {
+            replace_after: REPLACE_AFTER,
+            ..kv_raft::Rules::default()
+        },
         snapshot_count: 100,
         snapshot_catchup_entries: 50,
         kept_log_bytes: 4 * SEGMENT_BYTES,
@@ -348,6 +362,7 @@ struct Server {
     host: Host,
     /// The host of the peer URL in the server's flags.
     address: Host,
+    joins: bool,
     recorder: Recorder,
     process: Process,
     running: Running,
@@ -355,8 +370,8 @@ struct Server {
 }
 
 impl Server {
-    /// Asks a random other member for what it knows about the member at this address.
-    fn find(&self) -> Result<KnownMember, String> {
+    /// Returns a random other member that runs.
+    fn other(&self) -> Result<Node, String> {
         let running = self.running.lock();
         let others: Vec<&Node> = running
             .iter()
@@ -366,7 +381,25 @@ impl Server {
         if others.is_empty() {
             return Err("no other member is running".into());
         }
-        let asked = others[fastrand::usize(..others.len())];
+        Ok(others[fastrand::usize(..others.len())].clone())
+    }
+
+    /// Asks a random other member for its cluster.
+    fn locate(&self) -> Result<Roster, Obstacle> {
+        let asked = self.other().map_err(Obstacle::Wait)?;
+        let members = Vec::from_iter(asked.cluster().members().cloned());
+        if members.is_empty() {
+            return Err(Obstacle::Wait("the member has applied no entry".into()));
+        }
+        Ok(Roster {
+            cluster_id: asked.identity().cluster_id,
+            members,
+        })
+    }
+
+    /// Asks a random other member for what it knows about the member at this address.
+    fn find(&self) -> Result<KnownMember, String> {
+        let asked = self.other()?;
         asked.query_local(|machine| {
             let is_own = |member: &&etcdserverpb::Member| {
                 member
@@ -417,7 +450,15 @@ impl Server {
             wait: WAIT_FOR_DISK,
             receive,
         };
-        let identified = repair.identify(initial, now, joining);
+        let locate = || async { self.locate() }.boxed();
+        let identified = async {
+            if self.joins {
+                let state = repair.identify_or_join(initial, &locate, &*environment.clock, joining);
+                state.await
+            } else {
+                repair.identify(initial, now, joining).await
+            }
+        };
         tokio::select! {
             biased;
             () = self.process.stop.cancelled() => Err(ASKED.into()),

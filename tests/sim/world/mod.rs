@@ -84,6 +84,8 @@ pub struct World {
     fastest: u32,
     /// Run the [`scenarios`] before the random faults.
     has_scenarios: bool,
+    /// Replace machines with `--join`, among the random faults.
+    has_joins: bool,
     /// Print every fault, for replaying a seed.
     verbose: bool,
 }
@@ -140,6 +142,7 @@ impl World {
             scheduled: BTreeSet::new(),
             fastest: 1000,
             has_scenarios: seed % 4 == 2 && size >= 3,
+            has_joins: seed % 4 == 1,
             rng,
             verbose,
         }
@@ -281,6 +284,31 @@ impl World {
             ..Initial::default()
         };
         let member = Member::new(host, self.rng.u64(..), initial);
+        self.add(member);
+    }
+
+    /// Kills a server, and starts one with its name and `--join` at a new address. The old one returns later.
+    fn replace_machine(&mut self, old: Host) {
+        let host = self.recorder.with(|records| {
+            records.last_host += 1;
+            records.last_host
+        });
+        self.log(|| format!("m{old} is killed, and m{host} joins in its place"));
+        self.kill(old);
+        let initial = Initial {
+            name: self.members[&old].initial.name.clone(),
+            cluster: InitialCluster::parse(""),
+            state: InitialState::Existing(None),
+            advertise_peer_urls: Url::parse_list(&member::url(host)).expect("a URL"),
+            ..Initial::default()
+        };
+        let mut member = Member::new(host, self.rng.u64(..), initial);
+        member.joins = true;
+        self.add(member);
+    }
+
+    fn add(&mut self, member: Member) {
+        let host = member.host;
         self.members.insert(host, member);
         self.known.insert(host);
         self.recorder.with(|records| records.hosts.push(host));
@@ -469,6 +497,7 @@ impl World {
             member::ASKED,
             member::REPLACED,
             member::UNKNOWN,
+            member::REJECTED,
             "no other member is running",
         ];
         let excused = excused.iter().any(|excuse| reason.contains(excuse));
@@ -487,13 +516,20 @@ impl World {
             member.forget(self.rng.u64(..), Loss::Disk);
             member.initial.state = InitialState::Existing(None);
         }
+        // The old machine has returned, or a clock is wrong. The operator starts a listed member without `--join`.
+        let rejected = reason.contains(member::REJECTED);
+        member.joins &= !rejected;
         self.network.leave(host);
         if self.rng.bool() {
             self.network.reset(host);
         }
         self.log(|| format!("m{host} has ended: {reason}"));
         let removed = reason == member::REMOVED || reason.contains("permanently removed");
-        if removed && !self.is_listed(host) {
+        if (removed || rejected) && !self.is_listed(host) {
+            if rejected {
+                // An earlier request may still add the member, which must then be started.
+                self.known.remove(&host);
+            }
             self.members.remove(&host);
             return self
                 .recorder
@@ -557,6 +593,9 @@ impl World {
             self.take_image(host);
         }
         let member = &self.members[&host];
+        if self.has_joins && has_data && self.rng.bool() && self.may_lose(host) {
+            return self.replace_machine(host);
+        }
         // A disk loss is safe only when all members are healthy. That is rare, so take the opportunity often.
         if is_up && self.rng.u8(..4) == 0 && self.may_lose(host) {
             return self.lose_disk(host);
