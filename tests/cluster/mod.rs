@@ -5,6 +5,7 @@ mod etcd_export;
 mod etcd_import;
 mod etcd_replay;
 mod follow;
+mod join;
 mod kubernetes;
 mod membership_disk_loss;
 mod membership_founders;
