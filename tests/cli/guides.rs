@@ -184,6 +184,47 @@ fn from_etcd_guide_works() {
     run_page(&read("docs/guides/from-etcd.md"), &before);
 }
 
+/// Runs the cluster guide on simulated machines, and then the commands in `checks`. The first machine fails before the
+/// section that replaces it.
+fn run_cluster_guide(checks: &str) {
+    let page = read("docs/guides/cluster.md");
+    let (start, replacement) = page.split_once("## Replace a machine").expect("a section");
+    let page = format!(
+        "{start}
+    $ wait_for_voters 10.0.0.1 10.0.0.2 10.0.0.3
+    $ power_off 10.0.0.1
+{replacement}
+    $ wait_for_voters 10.0.0.2 10.0.0.3 10.0.0.4
+{checks}"
+    );
+    run_page(&page, include_str!("../harness/machines.sh"));
+}
+
+#[test]
+fn cluster_guide_works() {
+    run_cluster_guide("");
+}
+
+#[test]
+fn cluster_guide_has_at_most_ten_commands() {
+    let page = read("docs/guides/cluster.md");
+    let commands = typed(&page).into_iter();
+    let commands: Vec<&str> = commands.filter(|line| line.starts_with("$ ")).collect();
+    assert!(commands.len() <= 10, "{commands:#?}");
+}
+
+#[test]
+#[ignore = "needs the real etcd: make test-compat SUITE=migration"]
+fn real_etcdctl_connects_to_the_cluster_of_the_guide() {
+    run_cluster_guide(
+        r#"
+    $ for n in 2 3 4; do as_alice 10.0.0.$n "${KV_REAL_ETCD:?}/3.7/etcdctl" get greeting --print-value-only; done
+    hello
+    hello
+    hello"#,
+    );
+}
+
 #[test]
 fn live_migration_guide_works() {
     run_guide("live-migration.md");
