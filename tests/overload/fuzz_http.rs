@@ -229,7 +229,9 @@ fn mutated_requests_do_not_affect_other_clients() {
 fn mutated_config_files_are_accepted_or_rejected_with_a_reason() {
     let dir = TempDir::new("scrambled-settings");
     let path = dir.path().join("kv.yaml");
-    let example = include_str!("../../packaging/kv.yaml").replace("# client-tr", "client-tr");
+    let example = include_str!("../../packaging/kv.yaml")
+        .replace("# client-tr", "client-tr")
+        .replace("# peer-tr", "peer-tr");
     let seed = test_seed();
     let mut random = Rng::with_seed(seed);
     let (mut good, mut refused) = (0, 0);

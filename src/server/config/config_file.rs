@@ -580,7 +580,8 @@ discovery-config: {client: {max-request-bytes: 5}}
 
     #[test]
     fn the_example_starts_a_member() {
-        let typed = read(include_str!("../../../packaging/kv.yaml")).expect("a good file");
+        let mut typed = read(include_str!("../../../packaging/kv.yaml")).expect("a good file");
+        crate::config::use_default_host(&mut typed, None);
         let config = Config::check(&typed).expect("a good configuration");
         assert_eq!(config.name, "kv-1");
         assert!(config.bootstrap_members(&|_| None).is_ok());
