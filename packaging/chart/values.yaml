@@ -1,7 +1,9 @@
-# Initial number of members: 1, 3 or 5. To grow the cluster, run `kv member add` before you increase this.
+# The number of members, from 3 to 7. Increase it to grow the cluster. Before you decrease it, remove the last members:
+# see docs/guides/kubernetes.md.
 replicas: 3
 
-# Set this to 'existing' when all members are ready. A member that loses its volume then gets its data from the others.
+# Set this to 'existing' when all members are ready. The first three pods then never found a cluster, even if all of them
+# lose their volumes.
 state: new
 
 # The image of a release, in your registry. See docs/guides/containers.md.
@@ -15,13 +17,16 @@ storage:
 resources:
   requests: {cpu: 100m, memory: 256Mi}
 
-# Names of Secrets with tls.crt, tls.key and ca.crt. If empty, TLS is off. The certificates must contain the name
-# *.RELEASE-members, and the certificate for clients also RELEASE.
 tls:
+  # The name of a Secret with the file cluster.key, from `kv cert init`. If empty, Helm creates RELEASE-cluster-key once.
+  # Use your own Secret with `helm template` or Argo CD, which would create a new key each time. Also use one to rotate
+  # the key, because `helm rollback` would restore the old key.
+  clusterKey: ""
+  # The name of a Secret with tls.crt, tls.key and ca.crt, to use your own CA for clients. The certificate must contain the
+  # names RELEASE and *.RELEASE-members.NAMESPACE.svc.
   clients: ""
-  members: ""
 
-# Additional flags of `kv server`. For the data of a Kubernetes API server, add
-# --priority=prefix:/registry/leases/=high,prefix:/registry/masterleases/=high,prefix:/registry/events/=low
-flags:
-  - --auto-compaction-retention=1
+# Additional settings: the flags of `kv server`, without their dashes. For the data of a Kubernetes API server, add
+# priority: prefix:/registry/leases/=high,prefix:/registry/masterleases/=high,prefix:/registry/events/=low
+config:
+  auto-compaction-retention: "1"

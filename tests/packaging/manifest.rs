@@ -60,17 +60,16 @@ fn manifest_uses_only_existing_server_flags() {
     let help = Command::new(binary()).args(["server", "--help"]).output();
     let help = String::from_utf8(help.expect("the program").stdout).expect("text");
     let documents = documents();
-    let command = documents.iter().find_map(|document| {
-        document
-            .pointer("/spec/template/spec/containers/0/command")?
-            .as_array()
-    });
-    let flags = command.expect("a command").iter().skip(1);
-    let flags: Vec<&str> = flags.filter_map(Value::as_str).collect();
-    assert!(flags.len() > 5, "{flags:?}");
-    for flag in flags {
-        let name = flag.split('=').next().unwrap_or_default();
-        let known = help.split_whitespace().any(|word| word == name);
-        assert!(known, "{name}");
+    let files = documents
+        .iter()
+        .find_map(|document| document["data"].as_object());
+    for file in files.expect("a ConfigMap").values() {
+        let settings: BTreeMap<String, Value> =
+            serde_yaml_ng::from_str(file.as_str().expect("text")).expect("YAML");
+        assert!(settings.len() > 5, "{settings:?}");
+        for name in settings.keys() {
+            let flag = format!("--{name}");
+            assert!(help.split_whitespace().any(|word| word == flag), "{flag}");
+        }
     }
 }

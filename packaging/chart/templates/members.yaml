@@ -1,14 +1,58 @@
 {{- $name := .Release.Name }}
-{{- $clients := ternary "https" "http" (ne .Values.tls.clients "") }}
-{{- $members := ternary "https" "http" (ne .Values.tls.members "") }}
+{{- $namespace := .Release.Namespace }}
+{{- $domain := printf "%s-members.%s.svc" $name $namespace }}
+{{- /* The names of the Service. As `host`, they are in each member's certificate. */}}
+{{- $service := printf "%[1]s,%[1]s.%[2]s,%[1]s.%[2]s.svc,%[1]s.%[2]s.svc.cluster.local" $name $namespace }}
+{{- /*
+The first three pods found the cluster, and the others join it. Founding needs a majority of the three, so a pod that
+has lost its volume cannot found a second cluster. The list must not depend on `replicas`: new pods could be a majority.
+*/}}
 {{- $founders := list }}
-{{- range $number := until (int .Values.replicas) }}
-{{- $founders = append $founders (printf "%s-%d=%s://%s-%d.%s-members:2380" $name $number $members $name $number $name) }}
+{{- $hosts := list }}
+{{- range $number := until 3 }}
+{{- $host := printf "%s-%d.%s" $name $number $domain }}
+{{- $hosts = append $hosts $host }}
+{{- $founders = append $founders (printf "%s-%d=https://%s:2380" $name $number $host) }}
 {{- end -}}
+# One configuration file for each possible pod, so that a change of `replicas` restarts no member.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}
+  namespace: {{ $namespace }}
+data:
+  {{- range $number := until 7 }}
+  {{ $name }}-{{ $number }}.yaml: |
+    name: {{ $name }}-{{ $number }}
+    advertise-client-urls: https://{{ $name }}-{{ $number }}.{{ $domain }}:2379
+    initial-advertise-peer-urls: https://{{ $name }}-{{ $number }}.{{ $domain }}:2380
+    host: {{ $service }}
+    {{- if lt $number (len $founders) }}
+    initial-cluster: {{ join "," $founders }}
+    initial-cluster-state: {{ $.Values.state }}
+    {{- else }}
+    join: {{ join "," $hosts }}
+    {{- end }}
+    data-dir: /var/lib/etcd/data
+    cluster-key-file: /etc/kv/key/cluster.key
+    listen-metrics-urls: http://0.0.0.0:2381
+    {{- if $.Values.tls.clients }}
+    client-transport-security:
+      cert-file: /etc/kv/clients/tls.crt
+      key-file: /etc/kv/clients/tls.key
+      trusted-ca-file: /etc/kv/clients/ca.crt
+      client-cert-auth: true
+    {{- end }}
+    {{- with $.Values.config }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+  {{- end }}
+---
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
+  namespace: {{ $namespace }}
   labels: {app: {{ $name }}}
 spec:
   selector: {app: {{ $name }}}
@@ -20,6 +64,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-members
+  namespace: {{ $namespace }}
   labels: {app: {{ $name }}}
 spec:
   clusterIP: None
@@ -34,6 +79,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
+  namespace: {{ $namespace }}
 spec:
   maxUnavailable: 1
   selector:
@@ -43,6 +89,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
+  namespace: {{ $namespace }}
 spec:
   serviceName: {{ $name }}-members
   replicas: {{ .Values.replicas }}
@@ -56,6 +103,8 @@ spec:
       annotations:
         prometheus.io/scrape: "true"
         prometheus.io/port: "2381"
+        # A member reads its configuration only at startup, so a change has to restart the pods.
+        checksum/config: {{ pick .Values "state" "config" | toJson | sha256sum | quote }}
     spec:
       terminationGracePeriodSeconds: 30
       securityContext:
@@ -75,38 +124,20 @@ spec:
           image: {{ .Values.image | quote }}
           command:
             - /usr/local/bin/etcd
-            - --name=$(NAME)
-            - --data-dir=/var/lib/etcd/data
-            - --listen-client-urls={{ $clients }}://0.0.0.0:2379
-            - --listen-peer-urls={{ $members }}://0.0.0.0:2380
-            - --listen-metrics-urls=http://0.0.0.0:2381
-            - --advertise-client-urls={{ $clients }}://$(NAME).{{ $name }}-members:2379
-            - --initial-advertise-peer-urls={{ $members }}://$(NAME).{{ $name }}-members:2380
-            - --initial-cluster={{ join "," $founders }}
-            - --initial-cluster-state={{ .Values.state }}
-            - --initial-cluster-token=$(NAMESPACE)-{{ $name }}
-            {{- if .Values.tls.clients }}
-            - --cert-file=/etc/kv/clients/tls.crt
-            - --key-file=/etc/kv/clients/tls.key
-            {{- end }}
-            {{- if .Values.tls.members }}
-            - --peer-cert-file=/etc/kv/members/tls.crt
-            - --peer-key-file=/etc/kv/members/tls.key
-            - --peer-trusted-ca-file=/etc/kv/members/ca.crt
-            - --peer-client-cert-auth
-            {{- end }}
-            {{- range .Values.flags }}
-            - {{ . | quote }}
-            {{- end }}
+            - --config-file=/etc/kv/config/$(NAME).yaml
           env:
             - name: NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: NAMESPACE
-              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            # For `kubectl exec`, after `kv cert client root --out=/run/kv`.
+            - {name: ETCDCTL_ENDPOINTS, value: "https://$(NAME).{{ $domain }}:2379"}
+            - {name: ETCDCTL_CACERT, value: /run/kv/ca.crt}
+            - {name: ETCDCTL_CERT, value: /run/kv/root.crt}
+            - {name: ETCDCTL_KEY, value: /run/kv/root.key}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
+          # The metrics port has no TLS, so the probes need no certificate.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             failureThreshold: 60
@@ -127,21 +158,20 @@ spec:
             {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/etcd}
+            - {name: config, mountPath: /etc/kv/config, readOnly: true}
+            - {name: key, mountPath: /etc/kv/key, readOnly: true}
+            - {name: run, mountPath: /run/kv}
             {{- if .Values.tls.clients }}
             - {name: clients, mountPath: /etc/kv/clients, readOnly: true}
             {{- end }}
-            {{- if .Values.tls.members }}
-            - {name: members, mountPath: /etc/kv/members, readOnly: true}
-            {{- end }}
-      {{- if or .Values.tls.clients .Values.tls.members }}
       volumes:
+        - {name: config, configMap: {name: {{ $name }}}}
+        # Mode 0440: the file belongs to root, and the member reads it through `fsGroup`.
+        - {name: key, secret: {secretName: {{ include "kv.keySecret" . | quote }}, defaultMode: 288}}
+        - {name: run, emptyDir: {medium: Memory}}
         {{- with .Values.tls.clients }}
         - {name: clients, secret: {secretName: {{ . | quote }}}}
         {{- end }}
-        {{- with .Values.tls.members }}
-        - {name: members, secret: {secretName: {{ . | quote }}}}
-        {{- end }}
-      {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data
