@@ -57,7 +57,7 @@ test: ## Run the short tests of all crates
 test-compat: ## Compare with etcd: SUITE=transcripts|go-client|clients|kubernetes|migration [PROXY=1]
 	@tests/run compat $(SUITE)
 
-test-long: ## Run a long test: SUITE=sim|chaos|join|crash|bit-flips|growth|soak|fuzz|memory|injected-bugs|upgrade|threads|arm
+test-long: ## Run a long test: SUITE=sim|chaos|join|crash|bit-flips|growth|quota|soak|fuzz|memory|injected-bugs|upgrade|threads|arm
 	@tests/run long $(SUITE)
 
 test-console: ## Test the web console in Chromium

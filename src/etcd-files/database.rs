@@ -164,7 +164,7 @@ impl Database {
     /// Activates an alarm in the converted tables.
     pub(crate) fn raise(&mut self, request: &AlarmRequest) {
         // Ignore the result: `alarm` fails only for an unknown action.
-        self.cluster.alarm(&mut self.small, request).ok();
+        self.cluster.alarm(&mut self.small, request, false).ok();
     }
 
     fn pairs(&self, name: &[u8]) -> impl Iterator<Item = Result<Pair>> + use<> {

@@ -20,7 +20,9 @@ use crate::harness::fuse_disk::LossyDisk;
 use crate::harness::proxy::between;
 use crate::harness::shell::{run, text};
 use crate::harness::tls::{Authority, files, named, replace, secure};
-use crate::harness::{Server, TempDir, ask_until, initial_cluster, inject_delay, wait_within};
+use crate::harness::{
+    Server, TempDir, ask_until, block_on, initial_cluster, inject_delay, wait_within,
+};
 
 /// A timeout that is long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -95,6 +97,33 @@ fn reports_a_nearly_full_and_a_full_store() {
         "n=0; while head -c 95000 /dev/urandom | kv put more$n 2>/dev/null; do n=$((n+1)); done",
     );
     target.wait_for(&["no-space"]);
+}
+
+#[test]
+fn full_store_recovers_after_a_deletion_and_a_compaction_unless_that_is_off() {
+    let dirs = ["doctor-no-recovery", "doctor-recovery"].map(TempDir::new);
+    let quota = "--quota-backend-bytes=3000000";
+    let off = Server::start(dirs[0].path(), &[quota, "--quota-recovery=false"]);
+    let on = Server::start(dirs[1].path(), &[quota]);
+    let targets = [Target::of([&off]), Target::of([&on])];
+    for target in &targets {
+        // The two prefixes alternate, so that the deletion empties no segment.
+        let fill =
+            "n=0; while head -c 95000 /dev/urandom | kv put half$((n % 2))/$n; do n=$((n+1)); done";
+        ask_until(|| target.sh(fill), |shown| shown.contains("space exceeded"));
+        let deleted = target.sh("kv del --prefix half0/ -w json");
+        let deleted: Value = serde_json::from_str(&deleted).expect(&deleted);
+        target.sh(&format!("kv compaction {}", deleted["header"]["revision"]));
+    }
+
+    block_on(on.logged("cleared a NOSPACE alarm"));
+    ask_until(
+        || targets[1].sh("kv put key value"),
+        |shown| shown == "OK\n",
+    );
+    targets[1].wait_for(&["quota-recovery"]);
+    // This member has had space for even longer.
+    targets[0].wait_for(&["no-space"]);
 }
 
 #[test]

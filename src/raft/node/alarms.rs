@@ -1,5 +1,7 @@
 //! Raises alarms about this member or about other members.
 
+use std::sync::atomic::Ordering;
+
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmRequest, AlarmType};
@@ -59,8 +61,14 @@ impl Node {
             local_member_id = format!("{member_id:x}"),
             "message exceeded backend quota; raising alarm"
         );
+        self.0.limits.rejected_bytes.store(cost, Ordering::Relaxed);
         self.raise_alarm(AlarmType::Nospace, member_id).await;
         true
+    }
+
+    /// The size of the write that has raised this member's last NOSPACE alarm, or 0 after a restart.
+    pub fn rejected_bytes(&self) -> u64 {
+        self.0.limits.rejected_bytes.load(Ordering::Relaxed)
     }
 
     /// Raises the NOSPACE alarm whenever an applied proposal finds this member over its quota. The client then gets the

@@ -52,6 +52,8 @@ pub struct Limits {
     pub(super) forwarded: Semaphore,
     /// The permit to flush the tables and check the quota again, before a NOSPACE alarm is raised.
     pub(super) quota_checks: Arc<Semaphore>,
+    /// See [`Node::rejected_bytes`].
+    pub(super) rejected_bytes: AtomicU64,
 }
 
 impl Limits {
@@ -63,6 +65,7 @@ impl Limits {
             diverted_until: AtomicU64::new(0),
             forwarded: Semaphore::new(2048),
             quota_checks: Arc::new(Semaphore::new(1)),
+            rejected_bytes: AtomicU64::new(0),
         }
     }
 }

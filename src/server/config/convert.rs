@@ -84,6 +84,7 @@ pub(crate) fn convert(typed: &FlagValues) -> Result<Config, String> {
         catchup_entries: or_default("snapshot-catchup-entries"),
         max_wals: typed.uint("max-wals"),
         quota: Quota::from_flag(typed.int("quota-backend-bytes")),
+        quota_recovery: typed.bool("quota-recovery"),
         batch_interval: at_least(
             "backend-batch-interval",
             Duration::from_millis(1),

@@ -100,6 +100,7 @@ pub struct Config {
     pub(crate) catchup_entries: u64,
     pub(crate) max_wals: u64,
     pub(crate) quota: Quota,
+    pub(crate) quota_recovery: bool,
     pub(crate) batch_interval: Duration,
     pub(crate) max_txn_ops: usize,
     pub(crate) max_request_bytes: usize,

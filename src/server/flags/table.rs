@@ -81,6 +81,7 @@ pub const FLAGS: &[Flag] = &[
     row("max-wals", Uint, "5", Inert, MEMBER, "No effect: kv deletes a log file as soon as it is not needed."),
     row("memory-mlock", Bool, "false", Inert, MEMBER, "No effect: kv has no memory-mapped file to lock."),
     row("quota-backend-bytes", Int, "0", Full, MEMBER, "Maximum size of the database, in bytes. Above it, writes fail. 0 means 2 GiB, a negative value means no limit."),
+    row("quota-recovery", Bool, "true", Full, MEMBER, "Near the quota, compact the history that is older than 5 minutes, free its space, and clear the NOSPACE alarm. Set it on all members."),
     row("backend-bbolt-freelist-type", Text, "", Inert, MEMBER, "No effect: kv does not use bbolt."),
     row("backend-batch-interval", Duration, "0s", Full, MEMBER, "Maximum time before committed data moves from the log to the storage engine. 0 means 1s."),
     row("backend-batch-limit", Int, "0", Inert, MEMBER, "No effect: only --backend-batch-interval applies."),

@@ -24,7 +24,7 @@ use crate::logins::Logins;
 use crate::member::Member;
 use crate::startup::addresses::{greet, settings};
 use crate::tasks::compactor::ReclaimLimits;
-use crate::tasks::{compactor, corruption, leases, monitor, quorum, version};
+use crate::tasks::{compactor, corruption, leases, monitor, quorum, quota, version};
 use crate::tls::Tls;
 use crate::traces::Traces;
 
@@ -102,6 +102,7 @@ impl Running {
         let files = monitor::watch_files(stop.clone());
         let certificates = member.tls.clone().watch(stop.clone());
         let quorum = quorum::watch(member.clone(), stop.clone());
+        let quota = quota::run(member.clone(), stop.clone());
         let versions = version::run(member.clone(), stop.clone());
         let version = version::follow(member.clone(), stop.clone());
         self.background.spawn_graceful("certificates", certificates);
@@ -111,6 +112,7 @@ impl Running {
         self.background.spawn_graceful("corruption", corruption);
         self.background.spawn_graceful("files", files);
         self.background.spawn_graceful("quorum", quorum);
+        self.background.spawn_graceful("quota", quota);
     }
 
     pub(crate) fn settings(&self, http1: bool, http2: bool) -> Settings {

@@ -10,6 +10,7 @@
 //! - An ID is never both a member and removed.
 //! - The incarnation is 0 only while it is unknown.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use aws_lc_rs::digest;
@@ -17,7 +18,7 @@ use aws_lc_rs::digest::SHA1_FOR_LEGACY_USE_ONLY;
 use kv_api::error::{ApiError, Error, Unlisted};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, DowngradeInfo, Member};
-use kv_api::kvpb::{ClusterRecord, MemberRecord, Membership};
+use kv_api::kvpb::{AlarmRecord, ClusterRecord, MemberRecord, Membership};
 use kv_base::tables::{Batch, Table, View};
 use kv_base::{Fault, tables};
 use prost::Message;
@@ -75,8 +76,9 @@ pub struct Cluster {
     /// See [`Cluster::has_started`].
     started: BTreeSet<u64>,
     removed: BTreeSet<u64>,
-    /// The member ID and type of each alarm. Types that this version does not know are kept too.
-    alarms: BTreeSet<(u64, i32)>,
+    /// The member ID and type of each alarm, and whether a member has raised it. Types that this version does not know
+    /// are kept too.
+    alarms: BTreeMap<(u64, i32), bool>,
     version: String,
     downgrade_target: Option<String>,
     incarnation: u64,
@@ -100,8 +102,9 @@ impl Cluster {
             }
         }
         for (_, value) in tables::whole_table(view, Table::Alarms)? {
-            let alarm: AlarmMember = decode("table of alarms", &value)?;
-            cluster.alarms.insert((alarm.member_id, alarm.alarm));
+            let alarm: AlarmRecord = decode("table of alarms", &value)?;
+            let key = (alarm.member_id, alarm.alarm);
+            cluster.alarms.insert(key, alarm.automatic);
         }
         if let Some(value) = view.get(Table::Meta, CLUSTER)? {
             let record: ClusterRecord = decode("cluster record", &value)?;
@@ -394,7 +397,7 @@ impl Cluster {
     /// All alarms of one type, or all of them for `NONE`.
     pub fn alarms(&self, kind: i32) -> Vec<AlarmMember> {
         let asked = |(_, own): &&(u64, i32)| kind == AlarmType::None as i32 || *own == kind;
-        let found = self.alarms.iter().filter(asked);
+        let found = self.alarms.keys().filter(asked);
         found.map(|(id, kind)| alarm_member(*id, *kind)).collect()
     }
 
@@ -404,14 +407,23 @@ impl Cluster {
 
     /// Returns true if any member has raised the alarm.
     pub fn has_alarm(&self, kind: AlarmType) -> bool {
-        self.alarms.iter().any(|(_, own)| *own == kind as i32)
+        self.alarms.keys().any(|(_, own)| *own == kind as i32)
     }
 
-    /// Lists, raises or clears alarms.
+    /// Returns the members that have raised a NOSPACE alarm at their quota. The alarms of clients are left out.
+    pub fn full_members(&self) -> impl Iterator<Item = u64> {
+        let alarms = self.alarms.iter();
+        alarms.filter_map(|(&(id, kind), &automatic)| {
+            (automatic && kind == AlarmType::Nospace as i32).then_some(id)
+        })
+    }
+
+    /// Lists, raises or clears alarms. `automatic` is true if the request comes from a member, and not from a client.
     pub fn alarm(
         &mut self,
         batch: &mut Batch,
         request: &AlarmRequest,
+        automatic: bool,
     ) -> Result<Vec<AlarmMember>, Error> {
         let (id, kind) = (request.member_id, request.alarm);
         let key = [&id.to_be_bytes()[..], &kind.to_be_bytes()[..]].concat();
@@ -420,13 +432,19 @@ impl Cluster {
             Ok(AlarmAction::Get) => Ok(self.alarms(kind)),
             Ok(AlarmAction::Activate) if kind == AlarmType::None as i32 => Ok(Vec::new()),
             Ok(AlarmAction::Activate) => {
-                if self.alarms.insert((id, kind)) {
-                    batch.put(Table::Alarms, key, found.encode_to_vec());
+                if let Entry::Vacant(entry) = self.alarms.entry((id, kind)) {
+                    entry.insert(automatic);
+                    let record = AlarmRecord {
+                        member_id: id,
+                        alarm: kind,
+                        automatic,
+                    };
+                    batch.put(Table::Alarms, key, record.encode_to_vec());
                 }
                 Ok(vec![found])
             }
             Ok(AlarmAction::Deactivate) => {
-                if !self.alarms.remove(&(id, kind)) {
+                if self.alarms.remove(&(id, kind)).is_none() {
                     return Ok(Vec::new());
                 }
                 batch.delete(Table::Alarms, key);

@@ -185,7 +185,9 @@ fn alarms_are_a_set_of_members_and_types() {
                 member_id,
                 alarm,
             };
-            let alarms = cluster.alarm(batch, &request).expect("a known action");
+            let alarms = cluster
+                .alarm(batch, &request, false)
+                .expect("a known action");
             found = alarms.iter().map(|a| (a.member_id, a.alarm)).collect();
         });
         found
@@ -214,5 +216,5 @@ fn alarms_are_a_set_of_members_and_types() {
         member_id: 1,
         alarm: 1,
     };
-    assert!(cluster.alarm(&mut batch, &unknown).is_err() && batch.is_empty());
+    assert!(cluster.alarm(&mut batch, &unknown, false).is_err() && batch.is_empty());
 }

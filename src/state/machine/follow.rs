@@ -93,7 +93,7 @@ impl Machine {
             .iter()
             .map(|fence| fence.request(AlarmAction::Deactivate));
         for request in cleared.chain(new.map(|fence| fence.request(AlarmAction::Activate))) {
-            self.cluster_mut().alarm(batch, &request)?;
+            self.cluster_mut().alarm(batch, &request, false)?;
         }
         Ok(())
     }

@@ -449,7 +449,8 @@ impl Machine {
                 })
             }
             Command::Alarm(request) => {
-                let alarms = self.cluster_mut().alarm(batch, request)?;
+                let automatic = *who == Who::Member;
+                let alarms = self.cluster_mut().alarm(batch, request, automatic)?;
                 let header = self.header();
                 Reply::Alarm(AlarmResponse { header, alarms })
             }

@@ -239,6 +239,26 @@ pub(crate) fn nearly_full(cluster: &Cluster) -> Vec<Finding> {
     })
 }
 
+/// Finds members that have compacted, defragmented or cleared an alarm by themselves since they started.
+pub(crate) fn quota_recovery(cluster: &Cluster) -> Vec<Finding> {
+    each(cluster, |node, _, name| {
+        let actions = node.metrics.by_label("kv_quota_recoveries_total", "action");
+        let taken = actions.iter().filter(|(_, count)| *count > 0.0);
+        let taken: Vec<String> = taken
+            .map(|(action, count)| format!("{action} {count}"))
+            .collect();
+        (!taken.is_empty()).then(|| {
+            finding(
+                Level::Note,
+                format!("{name} has come near its quota, and has started a recovery"),
+                format!("actions since its start: {}", taken.join(", ")),
+                "To choose how much history is kept, start the members with --auto-compaction-retention.\n\
+                 To keep more, raise --quota-backend-bytes. To see which keys take the space:  kv du",
+            )
+        })
+    })
+}
+
 pub(crate) fn unused_space(cluster: &Cluster) -> Vec<Finding> {
     const UNUSED_BYTES: i64 = 100 << 20;
     each(cluster, |node, status, name| {

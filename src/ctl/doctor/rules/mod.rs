@@ -89,6 +89,7 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
     ("slow-agreement", consensus::slow_agreement),
     ("not-compared", data::not_compared),
     ("nearly-full", data::nearly_full),
+    ("quota-recovery", data::quota_recovery),
     ("unused-space", data::unused_space),
     ("no-redundancy", consensus::no_redundancy),
     ("single-member", members::single_member),

@@ -221,6 +221,12 @@ fn each_rule_detects_its_condition() {
             c.read = Some(Ok(Duration::from_secs(1)));
         }),
         (&["no-space"], |c| alarm(c, AlarmType::Nospace)),
+        (&["quota-recovery"], |c| {
+            show(c, "", "kv_quota_recoveries_total{action=\"compact\"} 2\n");
+        }),
+        (&[], |c| {
+            show(c, "", "kv_quota_recoveries_total{action=\"compact\"} 0\n");
+        }),
         (&["corrupt"], |c| alarm(c, AlarmType::Corrupt)),
         (&["damaged"], |c| {
             let fault = kv_base::Fault::damaged("revision 22", "wrong checksum");

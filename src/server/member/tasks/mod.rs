@@ -6,5 +6,6 @@ pub(crate) mod keep_history;
 pub(crate) mod leases;
 pub(crate) mod monitor;
 pub(crate) mod quorum;
+pub(crate) mod quota;
 pub(crate) mod resource_usage;
 pub(crate) mod version;
