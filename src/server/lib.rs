@@ -9,6 +9,7 @@
 //! | sockets, membership, the Raft node, shutdown | `startup`, [`discovery`] |
 //! | services for clients and peers | `grpc`, `http`, the watch `hub` |
 //! | authentication | `call`, `logins`, `tls` |
+//! | the log of administrative changes and denied requests | `audit` |
 //! | the flow of each call | `call`, `priority` |
 //! | leases, compaction and checks in the background | `member::tasks` |
 //! | shared by all of these | `member`, `traces` |
@@ -16,6 +17,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
+mod audit;
 mod call;
 pub mod config;
 pub mod discovery;

@@ -1,5 +1,6 @@
 //! What clients get from a member or a proxy: gRPC, HTTP, the v2 API, authentication and TLS.
 
+mod audit;
 mod auth_attacks;
 mod auth_consistency;
 mod auth_matrix;

@@ -23,7 +23,7 @@ use tracing::level_filters::LevelFilter;
 use tracing::{Event, Metadata, span};
 
 use self::line::{Fields, Line};
-pub use self::line::{Format, fields, pairs, raw};
+pub use self::line::{Format, Spliced, fields, pairs, raw};
 use self::queue::Queue;
 use self::sink::{Output, Rendered, Repeats, Sink, open};
 

@@ -7,7 +7,6 @@ use kv_api::etcdserverpb::*;
 use kv_api::kvpb;
 use kv_state::auth::{Caller, Who};
 use kv_state::machine::Command;
-use tracing::warn;
 
 use super::{Result, expect_reply};
 use crate::call::Call;
@@ -133,7 +132,6 @@ pub(crate) async fn authenticate(
             .check(client, password.clone(), secret)
             .await
         {
-            warn!("user-name" = name, "invalid authentication request");
             return Err(ApiError::AuthFailed.into());
         }
         match issue_token(call, name.clone(), revision).await {

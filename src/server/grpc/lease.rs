@@ -8,7 +8,7 @@ use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::*;
 use kv_net::flow::{Kind, convert};
 use kv_net::rpc::shared_bytes::Data;
-use kv_net::rpc::{Inbound, renewals};
+use kv_net::rpc::{Inbound, Method, renewals};
 use kv_runtime::task::{boxed, spawn};
 use kv_state::auth::Who;
 use kv_state::lease::LeaseId;
@@ -18,6 +18,7 @@ use tonic::codec::{EncodeBody, SingleMessageCompressionOverride};
 use tonic_prost::ProstEncoder;
 
 use super::{Result, expect_reply};
+use crate::audit;
 use crate::call::Call;
 use crate::grpc::call_metrics::{Messages, Received};
 
@@ -135,9 +136,11 @@ impl Renewals {
     async fn renew(&self, id: LeaseId) -> Result<LeaseKeepAliveResponse, Error> {
         let member = &self.call.member;
         let header = Some(member.header());
+        let log =
+            |error: &Error| audit::refusal(&self.call, Method::LeaseKeepAlive, &error.to_string());
         let ttl = loop {
-            let who = self.identify().await?;
-            if let Some(ttl) = member.store.renew(&who, id).await? {
+            let who = self.identify().await.inspect_err(log)?;
+            if let Some(ttl) = member.store.renew(&who, id).await.inspect_err(log)? {
                 break ttl;
             }
         };

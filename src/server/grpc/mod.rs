@@ -42,6 +42,7 @@ use tonic::{Code, Status};
 use super::body::{Body, refuse, reply};
 use super::call::Call;
 use super::member::{Admin, Member};
+use crate::audit;
 use crate::grpc::call_metrics::CallMetrics;
 use crate::grpc::ids::Ids;
 use crate::http::Http;
@@ -162,7 +163,11 @@ impl Grpc {
             call_metrics::note_received(method, message.len());
             let held = call.credentials.bytes() + message.len();
             charge.set(call_bytes(held));
-            let response = run(&mut call, method, message, &mut charge).await?;
+            authorize(&mut call, method, &message, &mut charge).await?;
+            let entry = audit::begin(&call, method, &message);
+            let response = run(&mut call, method, message, &mut charge).await;
+            audit::end(entry, &call, method, response.as_ref().err());
+            let response = response?;
             let bytes = response.message().len();
             if bytes >= SMALL_BYTES {
                 charge = call.memory.take();
@@ -216,14 +221,13 @@ impl Grpc {
     }
 }
 
-/// Authorises a unary call, and runs its service. `charge` is that of the request.
+/// Runs the service of an authorised unary call. `charge` is that of the request.
 async fn run(
     call: &mut Call,
     method: Method,
     message: Bytes,
     charge: &mut Charge,
 ) -> Result<Encoded> {
-    authorize(call, method, &message, charge).await?;
     // The futures of services are boxed, so that the future of a put stays small. Methods marked `large` are
     // exceptions. Their response may have millions of keys, and is then encoded on a blocking thread.
     macro_rules! serve {
@@ -316,6 +320,7 @@ async fn authorize(
     let Err(refusal) = authorized else {
         return Ok(());
     };
+    audit::refusal(call, method, &refusal.to_string());
     kv::check(call, method, message)?;
     Err(match method.service() {
         "v3lockpb.Lock" | "v3electionpb.Election" => lock_queue::without_code(refusal.into()),

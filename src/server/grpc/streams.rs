@@ -18,6 +18,7 @@ use kv_net::{Remote, keyed_methods, keyless_methods};
 use tonic::Status;
 
 use super::{Failure, Grpc, Result, decode, election, health, kv, lease, snapshot, watch};
+use crate::audit;
 use crate::body::{Body, with_trailers};
 use crate::call::Call;
 use crate::grpc::call_metrics::{CountedResponse, EarlyEnd, Messages, Received};
@@ -130,14 +131,21 @@ async fn open(
         Ok((encoded, charge))
     };
     Ok(match method {
-        Method::RangeStream => frames(encoding, kv::range_stream(call, decode(message)?).await?),
+        Method::RangeStream => {
+            let client = call.fork();
+            let chunks = kv::range_stream(call, decode(message)?).await;
+            audit::end(None, &client, method, chunks.as_ref().err());
+            frames(encoding, chunks?)
+        }
         Method::Observe => frames(
             encoding,
             election::observe(call, decode(message)?).map(charged),
         ),
         Method::Snapshot => {
-            let chunks = snapshot::snapshot(call, decode(message)?, format).await?;
-            frames(Encoding::Identity, chunks.map(charged))
+            let (entry, client) = (audit::begin(&call, method, &message), call.fork());
+            let chunks = snapshot::snapshot(call, decode(message)?, format).await;
+            audit::end(entry, &client, method, chunks.as_ref().err());
+            frames(Encoding::Identity, chunks?.map(charged))
         }
         Method::HealthWatch => {
             let states = health::watch(call, decode(message)?);

@@ -19,7 +19,7 @@ use kv_net::flow::{Account, Charge, Kind};
 use kv_net::rpc::outbox::{BATCH_BYTES, Outbox};
 use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::watch_frame::Frame;
-use kv_net::rpc::{Inbound, request_bytes};
+use kv_net::rpc::{Inbound, Method, request_bytes};
 use kv_raft::{Arrival, LeaderAnswer, Store};
 use kv_runtime::task;
 use kv_state::auth::Who;
@@ -30,6 +30,7 @@ use tonic::Status;
 use super::super::call::Call;
 use super::super::hub;
 use super::super::hub::{Requests, Responses};
+use crate::audit;
 use crate::grpc::call_metrics::{Messages, Received};
 
 /// The maximum number of requests that a stream reads ahead. A client can send the requests for all its watches at once,
@@ -154,7 +155,10 @@ impl Watching {
                 self.leader = leader;
                 let who = match identified {
                     Ok(who) => Ok(who),
-                    Err(Error::Api(error)) => Err(error),
+                    Err(Error::Api(error)) => {
+                        audit::refusal(&self.call, Method::Watch, error.text());
+                        Err(error)
+                    }
                     Err(error) => return Err(error.into()),
                 };
                 self.requests.create(request, who, now).await

@@ -19,9 +19,11 @@ use kv_runtime::task::Tracker;
 use kv_runtime::threads::run_on;
 use prost::Message;
 use serde_json::{Value, json};
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::{JSON, TEXT, answer, error, method_not_allowed, not_found};
+use crate::audit;
+use crate::audit::Entry;
 use crate::body::Body;
 use crate::call::Credentials;
 use crate::member::{Admin, Member};
@@ -83,6 +85,7 @@ async fn route(
         _ => {
             promote(
                 member,
+                remote,
                 request.headers(),
                 path.trim_start_matches("/members/promote/"),
             )
@@ -317,20 +320,27 @@ async fn lease(member: &Member, request: Request<RequestBody>, remote: &Remote) 
 
 /// Promotes a learner. Requires the root role. The name in a certificate is ignored, because members never send this
 /// request to each other.
-async fn promote(member: &Member, headers: &HeaderMap, text: &str) -> Response<Body> {
+async fn promote(
+    member: &Member,
+    remote: &Remote,
+    headers: &HeaderMap,
+    text: &str,
+) -> Response<Body> {
     let Ok(id) = text.parse::<u64>() else {
         let text = format!("member {text} not found in cluster");
         return with_cluster(member.identity(), error(StatusCode::NOT_FOUND, &text));
     };
+    let credentials = Credentials::new(headers, None);
+    let user = audit::user(member, &credentials);
+    let entry = Entry::new(remote, &user, "MemberPromote", &format!("{id:x}"));
     let allowed = async {
-        let credentials = Credentials::new(headers, None);
         let who = member
             .authorize(Method::MemberPromote, &credentials)
             .await?;
         member.directory.require_root(&who).await
     };
     if let Err(refusal) = allowed.await {
-        warn!(error = %refusal, "rejected a request to promote a learner");
+        entry.deny(&refusal.to_string());
         let text = r#"{"message":"Internal Server Error"}"#;
         let refused = answer(StatusCode::INTERNAL_SERVER_ERROR, JSON, text);
         return with_cluster(member.identity(), refused);
@@ -339,7 +349,13 @@ async fn promote(member: &Member, headers: &HeaderMap, text: &str) -> Response<B
         change: Some(Change::Promote(MemberPromoteRequest { id })),
         ..MemberChange::default()
     };
-    let response = match member.admin.change_members(change).await {
+    let changed = member.admin.change_members(change).await;
+    entry.finish(
+        &changed
+            .as_ref()
+            .map_or_else(Error::to_string, |()| "ok".into()),
+    );
+    let response = match changed {
         Ok(()) => return members(member),
         Err(Error::Api(ApiError::MemberNotFound)) => {
             error(StatusCode::NOT_FOUND, "membership: ID not found")

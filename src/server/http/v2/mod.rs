@@ -29,8 +29,10 @@ use kv_state::v2::store::path_bytes;
 use kv_state::v2::{Code, Refusal};
 use serde_json::json;
 
+use self::auth::Login;
 pub(crate) use self::auth::is_v2_root;
 use super::{JSON, answer, method_not_allowed, not_found};
+use crate::audit::Entry;
 use crate::body::Body;
 use crate::call::Credentials;
 use crate::member::Member;
@@ -57,15 +59,35 @@ pub(crate) async fn read_request(
     Request::from_parts(head, body)
 }
 
-/// Routes requests under `/v2`.
+/// Answers a request under `/v2`. Logs it if it changes users, roles or members, or is denied.
 pub(crate) async fn route(
     member: &Arc<Member>,
     mut request: BufferedRequest,
     remote: Arc<Remote>,
     path: &str,
 ) -> Response<Body> {
+    request.extensions_mut().insert(remote.clone());
+    let (login, method) = (Login::of(&request), request.method().clone());
+    let entry = || Entry::new(&remote, &login.name(member), method.as_str(), path);
+    let is_admin = path.starts_with("/v2/auth/") || path.starts_with("/v2/members");
+    let is_change = matches!(method, Method::PUT | Method::POST | Method::DELETE);
+    let change = (is_admin && is_change).then(entry);
+    let response = dispatch(member, request, path).await;
+    let status = response.status();
+    if status == StatusCode::UNAUTHORIZED {
+        change.unwrap_or_else(entry).deny(status.as_str());
+    } else if let Some(change) = change {
+        change.finish(if status.is_success() {
+            "ok"
+        } else {
+            status.as_str()
+        });
+    }
+    response
+}
+
+async fn dispatch(member: &Arc<Member>, request: BufferedRequest, path: &str) -> Response<Body> {
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
-    request.extensions_mut().insert(remote);
     let rest = path.strip_prefix("/v2/").unwrap_or_default();
     let (page, rest) = rest.split_once('/').unwrap_or((rest, ""));
     // Permissions are checked only here, not when a write is applied. So this member needs the newest users and roles.

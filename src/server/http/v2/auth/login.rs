@@ -14,6 +14,7 @@ use super::super::{BufferedRequest, passes_v3};
 use super::files::is_enabled;
 use super::roles::{Role, User};
 use super::{Entry, GUEST, ROOT};
+use crate::audit;
 use crate::call::Credentials;
 use crate::member::Member;
 
@@ -105,6 +106,16 @@ impl Login {
             v3,
             client,
             remote: None,
+        }
+    }
+
+    /// Returns the user's name for the log. With v2 authentication, it is not verified.
+    pub(crate) fn name(&self, member: &Member) -> String {
+        match &self.user {
+            Claim::Basic { user, .. } | Claim::Certificate(user) if is_enabled(member) => {
+                user.clone()
+            }
+            _ => audit::user(member, &self.v3),
         }
     }
 
