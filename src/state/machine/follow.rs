@@ -100,7 +100,7 @@ impl Machine {
 
     /// Appends the changes of the source cluster, and adds the leases that their keys name. Grants have no revision, so
     /// a key can arrive before its lease.
-    fn follow_changes(
+    pub(super) fn follow_changes(
         &mut self,
         batch: &mut Batch,
         now: Uptime,

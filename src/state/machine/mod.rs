@@ -19,6 +19,7 @@ pub mod follow;
 pub mod founding;
 mod query;
 mod read;
+pub mod replay;
 pub mod snapshot;
 #[cfg(test)]
 mod tests;

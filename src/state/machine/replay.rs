@@ -1,0 +1,91 @@
+//! Continues a snapshot with archived revisions, outside of any cluster. No time passes, so no lease expires.
+
+use std::collections::BTreeSet;
+
+use kv_api::error::Error;
+use kv_api::kvpb::{FollowChanges, LeaseRecord, Origin};
+use kv_base::tables::{Batch, View};
+use kv_base::{Uptime, tables};
+
+use super::Machine;
+use super::drift::StateHash;
+use super::snapshot::Status;
+use crate::lease::LeaseId;
+use crate::mvcc::Progress;
+
+/// The state of a snapshot, and of the revisions that were appended to it.
+pub struct Replay {
+    machine: Machine,
+    /// The leases that the snapshot does not have. An archive does not record their end.
+    added: BTreeSet<LeaseId>,
+}
+
+impl Replay {
+    /// Starts from the tables of a snapshot.
+    pub fn new(view: &dyn View, snapshot: &Status) -> tables::Result<Replay> {
+        let mut machine = Machine::restore(view, &Default::default())?;
+        snapshot.check_keys(&machine.store)?;
+        machine.hash = StateHash(snapshot.state_hash);
+        let added = BTreeSet::new();
+        Ok(Replay { machine, added })
+    }
+
+    pub fn machine(&self) -> &Machine {
+        &self.machine
+    }
+
+    /// Appends revisions, and the leases that they use. Fails unless each change continues the history of its key.
+    pub fn append(
+        &mut self,
+        batch: &mut Batch,
+        changes: &FollowChanges,
+        leases: &[LeaseRecord],
+        origin: &Origin,
+    ) -> Result<(), Error> {
+        let (machine, now) = (&mut self.machine, Uptime::default());
+        let used = changes
+            .records
+            .iter()
+            .filter_map(|record| record.kv.as_ref());
+        let used = used.map(|kv| LeaseId(kv.lease));
+        self.added
+            .extend(used.filter(|id| id.0 != 0 && !machine.lessor.exists(*id)));
+        for lease in leases {
+            machine.lessor.set(batch, LeaseId(lease.id), lease.ttl, now);
+        }
+        machine.follow_changes(batch, now, changes, origin)?;
+        let events = machine.store.end_entry();
+        machine.follow(&events);
+        Ok(())
+    }
+
+    /// Removes all old versions, and the added leases that have no keys. Passes the changes of the tables to `write`.
+    pub fn compact<E>(&mut self, write: &mut dyn FnMut(Batch) -> Result<(), E>) -> Result<(), E> {
+        let (machine, mut batch) = (&mut self.machine, Batch::default());
+        let is_unused = |id: &LeaseId| machine.lessor.key_count(*id) == 0;
+        for id in Vec::from_iter(self.added.extract_if(.., is_unused)) {
+            machine
+                .lessor
+                .revoke(&mut batch, id)
+                .expect("an added lease exists");
+        }
+        let revision = machine.store.revision();
+        if revision > machine.store.compacted() {
+            machine
+                .store
+                .compact(&mut batch, revision)
+                .expect("the revision exists");
+        }
+        // The ID of a restored cluster depends on the hash, so members from different revisions reject each other.
+        machine.hash.number(revision as u64);
+        machine.small.apply(&batch);
+        write(batch)?;
+        loop {
+            let (batch, progress) = machine.store.compact_at_most(usize::MAX);
+            write(batch)?;
+            if progress == Progress::Done {
+                return Ok(());
+            }
+        }
+    }
+}
