@@ -253,7 +253,13 @@ impl Client {
 
     /// Opens a watch stream. All watchers created from the returned value share the stream.
     pub fn watch(&self) -> Watch {
-        Watch::open(self)
+        Watch::open(self, true)
+    }
+
+    /// Like [`Client::watch`], but a lost connection ends all watchers with an error. The caller can then check that
+    /// it continues on the same cluster.
+    pub fn watch_without_reconnect(&self) -> Watch {
+        Watch::open(self, false)
     }
 
     pub fn lease(&self) -> Lease {

@@ -31,14 +31,14 @@ pub struct Watch {
 }
 
 impl Watch {
-    pub(super) fn open(client: &Client) -> Watch {
+    pub(super) fn open(client: &Client, reconnects: bool) -> Watch {
         // The command channel is unbounded, because a watcher sends its removal from `drop`, which cannot wait.
         let (control, requests) = mpsc::unbounded_channel();
         // The stream's task ends when the `Watch` and all its watchers are dropped, or on an error that a retry cannot
         // fix.
         task::detach(
             "client watch stream",
-            Session::new(client.clone()).run(requests),
+            Session::new(client.clone()).run(requests, reconnects),
         );
         Watch {
             control,

@@ -118,7 +118,12 @@ impl Session {
         }
     }
 
-    pub(crate) async fn run(mut self, mut control: mpsc::UnboundedReceiver<Control>) {
+    /// Runs the stream. Unless it `reconnects`, its first failure ends all watchers.
+    pub(crate) async fn run(
+        mut self,
+        mut control: mpsc::UnboundedReceiver<Control>,
+        reconnects: bool,
+    ) {
         let mut answers: Option<Answers> = None;
         let mut periodic = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         let mut again = interval_at(
@@ -152,7 +157,7 @@ impl Session {
                 _ = again.tick(), if self.progress_due > 0 && !self.ids.is_empty() => self.request_internal_progress(),
                 answer = answer => match answer {
                     Ok(response) => self.deliver(response).await,
-                    Err(error) if is_final(&error) => return self.fail(error).await,
+                    Err(error) if is_final(&error) || !reconnects => return self.fail(error).await,
                     Err(_) => {
                         answers = None;
                         tokio::time::sleep(self.pause).await;
