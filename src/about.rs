@@ -41,6 +41,7 @@ Programs:
   ctl          Command line client (like etcdctl); the word ctl is optional
   utl          Work with snapshots and stopped members (like etcdutl)
   adopt        Move from etcd to kv, and back
+  archive      Back up continuously, and restore to any second
   proxy        Proxy between a cluster and many clients
   bench        Measure the performance of a cluster (like benchmark)
   cert         Create the key of a cluster, and certificates for its clients

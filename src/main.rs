@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use kv_cli::complete::shells;
 use kv_server::discovery;
-use kv_tools::{adopt, bench, cert, etcdutl, local};
+use kv_tools::{adopt, archive, bench, cert, etcdutl, local};
 
 mod about;
 mod allocator;
@@ -49,6 +49,7 @@ fn main() -> ExitCode {
         "ctl" => kv_ctl::main(args),
         "utl" => etcdutl::main(args),
         "adopt" => adopt::main(args),
+        "archive" => archive::main(args),
         "restore" => {
             args.splice(1..1, ["snapshot".into(), "restore".into()]);
             etcdutl::main(args)

@@ -13,13 +13,13 @@ use kv_server::discovery::serve;
 use kv_server::flags;
 use kv_server::flags::{Flag, Kind, Support};
 use kv_tools::etcdutl::Utl;
-use kv_tools::{adopt, bench, cert, local};
+use kv_tools::{adopt, archive, bench, cert, local};
 
 /// The names under which the executable can be invoked.
 pub(crate) const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
 
 /// Returns the definition of each program, with the argument of `kv` that selects it.
-pub(crate) fn family() -> [(&'static str, Command); 9] {
+pub(crate) fn family() -> [(&'static str, Command); 10] {
     let port = Arg::new("port").long("port");
     let port = port.help("Port for clients on localhost; other members use the next one");
     [
@@ -27,6 +27,7 @@ pub(crate) fn family() -> [(&'static str, Command); 9] {
         ("ctl", kv_ctl::program(Voice::Own)),
         ("utl", Utl::command().name("kv utl")),
         ("adopt", adopt::command()),
+        ("archive", archive::command()),
         ("proxy", kv_proxy::command()),
         ("bench", bench::command()),
         ("cert", cert::command()),
@@ -60,6 +61,7 @@ const ABOUT: &[(&str, &str)] = &[
     ("ctl", "Command line client; `ctl` is optional"),
     ("utl", "Tool for snapshots and data of stopped members"),
     ("adopt", "Move from etcd to kv, and back"),
+    ("archive", "Back up continuously, and restore to any second"),
     ("proxy", "Proxy between a cluster and many clients"),
     ("bench", "Measure the performance of a cluster"),
     ("cert", "Create a cluster key and client certificates"),

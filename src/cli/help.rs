@@ -162,9 +162,9 @@ pub fn usage(path: &[&Command]) -> String {
             list(voice, &commands, "")
         ));
     }
-    // Omit the flags from the help of `kv adopt`: its many connection flags would push the list of subcommands off the
-    // screen. The help of each subcommand lists them.
-    if (path.len() > 1 || !apart) && name != "kv adopt" {
+    // Omit the flags from the help of `kv adopt` and `kv archive`: the many connection flags would push the list of
+    // subcommands off the screen. The help of each subcommand lists them.
+    if (path.len() > 1 || !apart) && name != "kv adopt" && name != "kv archive" {
         let own = command.get_arguments();
         let own: Vec<&Arg> = own
             .filter(|arg| is_flag(arg) && voice.has_flag(arg))

@@ -266,7 +266,7 @@ impl Context {
         text
     }
 
-    pub(crate) fn format(&mut self) -> Result<Format, Failure> {
+    pub fn format(&mut self) -> Result<Format, Failure> {
         Ok(self.settings()?.format)
     }
 

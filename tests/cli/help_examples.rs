@@ -19,6 +19,7 @@ const UNTIL_STOPPED: &[(&str, &str)] = &[
     ("kv elect", "grep -q host-1 out"),
     ("kv make-mirror", "kv get config/color --endpoints=localhost:4000 | grep red"),
     ("kv adopt follow --from", "grep -q Equal out"),
+    ("kv archive run", "kv archive status backups"),
     ("kv console", "grep -q token= out"),
     ("kv proxy", "kv get owner --endpoints=127.0.0.1:23790 | grep alice"),
     ("kv check perf", "kv keys /etcdctl-check-perf/ | grep -a ."),

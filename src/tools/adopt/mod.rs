@@ -3,7 +3,7 @@
 //! Each command has one file. The commands take the global flags of `kv ctl`, and get the same [`Context`].
 
 mod check;
-mod follow;
+pub(crate) mod follow;
 mod plan;
 
 use std::ffi::OsString;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
@@ -68,7 +68,7 @@ impl Snapshot {
             held: Vec::new(),
             is_complete: false,
         };
-        snapshot.save(source).await?;
+        save(source, &path).await?;
         let reader = blocking(move || {
             let read = || {
                 let text = |failure: kv_cli::failure::Failure| failure.message.unwrap_or_default();
@@ -86,33 +86,6 @@ impl Snapshot {
         task::detach("snapshot reader", reader);
         let head = snapshot.head().await?;
         Ok((snapshot, head))
-    }
-
-    async fn save(&self, source: &Side) -> Result<()> {
-        let unwritable = |error| {
-            let (path, reason) = (self.path.display(), kv_cli::reason(&error));
-            Stop::Fatal(format!(
-                "cannot save the snapshot as {path}: {reason}; set TMPDIR to a directory with space for the database"
-            ))
-        };
-        fs::remove_file(&self.path).ok();
-        let mut options = fs::File::options();
-        let file = options
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&self.path);
-        let mut file = file.map_err(unwritable)?;
-        let maintenance = source.client.with_timeout(None).maintenance();
-        let mut stream = source.check(maintenance.snapshot(Some("kv")).await)?;
-        let bar = progress::bytes(Voice::Own, "downloading", 0);
-        while let Some(part) = source.check(stream.next().await)? {
-            file.write_all(&part.blob).map_err(unwritable)?;
-            bar.inc(part.blob.len() as u64);
-            bar.set_length(bar.position() + part.remaining_bytes);
-        }
-        bar.finish_and_clear();
-        Ok(())
     }
 
     async fn head(&mut self) -> Result<Head> {
@@ -164,6 +137,30 @@ impl Drop for Snapshot {
     fn drop(&mut self) {
         fs::remove_file(&self.path).ok();
     }
+}
+
+/// Saves a snapshot of `source` as a temporary file that only its owner can read.
+pub(crate) async fn save(source: &Side, path: &Path) -> Result<()> {
+    let unwritable = |error| {
+        let (path, reason) = (path.display(), kv_cli::reason(&error));
+        Stop::Fatal(format!(
+            "cannot save the snapshot as {path}: {reason}; set TMPDIR to a directory with space for the database"
+        ))
+    };
+    fs::remove_file(path).ok();
+    let mut options = fs::File::options();
+    let file = options.write(true).create_new(true).mode(0o600).open(path);
+    let mut file = file.map_err(unwritable)?;
+    let maintenance = source.client.with_timeout(None).maintenance();
+    let mut stream = source.check(maintenance.snapshot(Some("kv")).await)?;
+    let bar = progress::bytes(Voice::Own, "downloading", 0);
+    while let Some(part) = source.check(stream.next().await)? {
+        file.write_all(&part.blob).map_err(unwritable)?;
+        bar.inc(part.blob.len() as u64);
+        bar.set_length(bar.position() + part.remaining_bytes);
+    }
+    bar.finish_and_clear();
+    Ok(())
 }
 
 fn records(batch: &Batch) -> Result<Vec<FollowRecord>> {

@@ -5,10 +5,10 @@
 //! error is the same as a start after a crash. `docs/architecture.md` has the design.
 
 mod compare;
-mod copy;
+pub(crate) mod copy;
 mod follower;
 mod replay;
-mod side;
+pub(crate) mod side;
 
 use std::cell::Cell;
 use std::os::linux::net::SocketAddrExt;

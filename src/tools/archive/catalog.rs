@@ -1,0 +1,313 @@
+//! Finds the chains of an archive, and their periods. It reads only names and JSON files, so it needs no key.
+
+use std::cmp::Ordering;
+use std::fmt;
+
+use bytes::Bytes;
+use kv_client::history::Point;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::bucket::{Bucket, Object};
+use super::{Error, Result, codec, format_time, segment};
+
+/// The version of the archive's format.
+const FORMAT: u64 = 1;
+
+pub(super) const STARTED: &str = "started";
+pub(super) const BASE: &str = "base";
+pub(super) const MANIFEST: &str = "chain.json";
+pub(super) const TEST_PREFIX: &str = "verified-";
+
+/// A revision, and a time at which it was the newest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Moment {
+    pub(super) revision: i64,
+    pub(super) time_ms: i64,
+}
+
+impl Moment {
+    pub(super) fn compare(self, point: Point) -> Ordering {
+        match point {
+            Point::Revision(revision) => self.revision.cmp(&revision),
+            Point::Time(time) => self.time_ms.cmp(&time.as_millisecond()),
+        }
+    }
+
+    /// Returns the moment up to which a chain is complete, after a segment that ends at `end`.
+    pub(super) fn extend(self, end: Moment) -> Moment {
+        let time_ms = self.time_ms.max(end.time_ms);
+        Moment { time_ms, ..end }
+    }
+}
+
+impl fmt::Display for Moment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "revision {} at {}",
+            self.revision,
+            format_time(self.time_ms)
+        )
+    }
+}
+
+/// Chains of the same history agree on each revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct History {
+    /// The cluster ID. For kv, it is combined with the incarnation, which each restore changes.
+    pub(super) cluster: u64,
+    /// How often a cluster with this ID was found to have other data than the archive.
+    pub(super) forks: u32,
+}
+
+impl fmt::Display for History {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}.{}", self.cluster, self.forks)
+    }
+}
+
+/// The contents of `chain.json`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    pub(super) cluster_id: u64,
+    pub(super) history: History,
+    pub(super) base: Moment,
+    /// Of the stored base.
+    pub(super) sha256: String,
+    pub(super) key_id: Option<String>,
+}
+
+/// The result of a test restore.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Test {
+    pub(super) time_ms: i64,
+    /// How many segments the chain had, and its last revision. They reveal a later loss of the last segments.
+    pub(super) segments: usize,
+    pub(super) revision: i64,
+    /// The chain whose base was compared.
+    pub(super) compared_with: Option<String>,
+    pub(super) error: Option<String>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Chain {
+    pub(super) id: String,
+    pub(super) manifest: Manifest,
+    /// The checksum of `chain.json`, which the first segment repeats.
+    pub(super) checksum: String,
+    pub(super) base_bytes: u64,
+    /// The segments before the first missing one, and where they end.
+    pub(super) segments: Vec<segment::Name>,
+    pub(super) end: Moment,
+    /// The highest revision that was archived. It is after `end` if segments are missing.
+    pub(super) newest: i64,
+    /// The latest test.
+    pub(super) test: Option<Test>,
+    /// Names an object that is missing or damaged. The chain can still be restored up to `end`.
+    pub(super) damage: Option<String>,
+}
+
+impl Chain {
+    async fn read(bucket: &Bucket, id: &str, objects: &[Object]) -> Result<Chain> {
+        let path = format!("{id}/{MANIFEST}");
+        let bytes = bucket.get(&path).await?;
+        let manifest: Manifest = from_json(&path, &bytes)?;
+        let base = objects.iter().find(|object| object.name == BASE);
+        let mut chain = Chain {
+            id: id.into(),
+            checksum: codec::checksum(&path, &bytes),
+            base_bytes: base
+                .ok_or_else(|| Error::missing(&format!("{id}/{BASE}")))?
+                .bytes,
+            segments: Vec::new(),
+            end: manifest.base,
+            newest: manifest.base.revision,
+            test: None,
+            damage: None,
+            manifest,
+        };
+        for object in objects {
+            if let Some(name) = segment::Name::parse(&object.name) {
+                chain.add_segment(name);
+            } else if object.name.starts_with(TEST_PREFIX) {
+                let path = format!("{id}/{}", object.name);
+                match from_json(&path, &bucket.get(&path).await?) {
+                    Ok(test) => chain.add_test(test),
+                    Err(error) => chain.damage = Some(error.to_string()),
+                }
+            }
+        }
+        Ok(chain)
+    }
+
+    fn add_segment(&mut self, name: segment::Name) {
+        self.newest = self.newest.max(name.end.revision);
+        if name.first == self.end.revision + 1 {
+            self.segments.push(name);
+            self.end = self.end.extend(name.end);
+        } else {
+            self.note_missing_segment();
+        }
+    }
+
+    /// Tests are listed after the segments.
+    fn add_test(&mut self, test: Test) {
+        if test.segments > self.segments.len() {
+            self.note_missing_segment();
+        }
+        self.newest = self.newest.max(test.revision);
+        self.test = Some(test);
+    }
+
+    fn note_missing_segment(&mut self) {
+        let object = format!("{}/{:019}-*.changes", self.id, self.end.revision + 1);
+        self.damage = Some(Error::missing(&object).to_string());
+    }
+
+    pub(super) fn covers(&self, point: Point) -> bool {
+        self.manifest.base.compare(point).is_le() && self.end.compare(point).is_ge()
+    }
+
+    /// Returns what is known to be wrong with this chain.
+    pub(super) fn problem(&self) -> Option<String> {
+        let error = self.test.as_ref().and_then(|test| test.error.as_ref());
+        let failed =
+            error.map(|error| format!("the test restore of {} has failed: {error}", self.id));
+        self.damage.clone().or(failed)
+    }
+
+    pub(super) fn has_passed(&self) -> bool {
+        self.test.is_some() && self.problem().is_none()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Catalog {
+    /// The oldest first.
+    pub(super) chains: Vec<Chain>,
+    /// The ID of each chain of which nothing can be restored, and the reason.
+    pub(super) broken: Vec<(String, String)>,
+    /// The folders of chains that are being started or deleted, with the time of their last change.
+    pub(super) remnants: Vec<(String, i64)>,
+    /// When an archiver last began to take a snapshot.
+    pub(super) started_ms: Option<i64>,
+}
+
+impl Catalog {
+    pub(super) async fn read(bucket: &Bucket) -> Result<Catalog> {
+        let mut catalog = Catalog::default();
+        for id in bucket
+            .folders()
+            .await?
+            .into_iter()
+            .filter(|name| is_id(name))
+        {
+            let objects = bucket.list(&id).await?;
+            let find = |name| objects.iter().find(|object| object.name == name);
+            catalog.started_ms = catalog
+                .started_ms
+                .max(find(STARTED).map(|object| object.modified_ms));
+            // The manifest is written before the segments. Retention deletes it first, and then the base.
+            let has_segments = objects
+                .iter()
+                .any(|object| segment::Name::parse(&object.name).is_some());
+            if find(MANIFEST).is_none() && (find(BASE).is_none() || !has_segments) {
+                let changed_ms = objects.iter().map(|object| object.modified_ms).max();
+                catalog
+                    .remnants
+                    .extend(changed_ms.map(|time_ms| (id, time_ms)));
+                continue;
+            }
+            match Chain::read(bucket, &id, &objects).await {
+                Err(Error::Damaged(reason)) => catalog.broken.push((id, reason)),
+                chain => catalog.chains.push(chain?),
+            }
+        }
+        catalog
+            .chains
+            .sort_by_key(|chain| chain.manifest.base.time_ms);
+        Ok(catalog)
+    }
+
+    /// Returns the chain `id`, or all chains.
+    pub(super) fn select(&self, id: Option<&str>) -> Result<Vec<&Chain>> {
+        if let Some((_, reason)) = self
+            .broken
+            .iter()
+            .find(|(broken, _)| Some(&broken[..]) == id)
+        {
+            return Err(Error::Damaged(reason.clone()));
+        }
+        let is_wanted = |chain: &&Chain| id.is_none_or(|id| id == chain.id);
+        let chains: Vec<&Chain> = self.chains.iter().filter(is_wanted).collect();
+        match id {
+            Some(id) if chains.is_empty() => Err(Error::Failed(format!(
+                "there is no chain {id}; `kv archive status` lists the chains"
+            ))),
+            None if chains.is_empty() && self.broken.is_empty() => Err(Error::Failed(EMPTY.into())),
+            _ => Ok(chains),
+        }
+    }
+
+    /// Returns the chains of the same history that began after `chain`.
+    pub(super) fn after<'a>(&'a self, chain: &'a Chain) -> impl Iterator<Item = &'a Chain> {
+        let later = self
+            .chains
+            .iter()
+            .skip_while(|other| other.id != chain.id)
+            .skip(1);
+        later.filter(|other| other.manifest.history == chain.manifest.history)
+    }
+
+    /// Returns the histories, the oldest first.
+    pub(super) fn histories(&self) -> Vec<History> {
+        let mut histories = Vec::new();
+        for chain in &self.chains {
+            if !histories.contains(&chain.manifest.history) {
+                histories.push(chain.manifest.history);
+            }
+        }
+        histories
+    }
+}
+
+pub(super) const EMPTY: &str =
+    "the archive has no backup yet; check its address, and start `kv archive run`";
+
+/// Returns the ID for a chain that starts now.
+pub(super) fn new_id() -> String {
+    let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ");
+    format!("{time}-{:08x}", fastrand::u32(..))
+}
+
+/// Other folders are neither read nor deleted.
+fn is_id(name: &str) -> bool {
+    name.len() == 25 && name.get(8..9) == Some("T") && name.get(15..17) == Some("Z-")
+}
+
+/// Encodes the JSON object at `path`, with the format's version and a checksum.
+pub(super) fn to_json(path: &str, value: &impl Serialize) -> Bytes {
+    let mut json = serde_json::to_value(value).expect("a struct");
+    json["format"] = FORMAT.into();
+    with_checksum(path, json)
+}
+
+fn with_checksum(path: &str, mut json: Value) -> Bytes {
+    json["checksum"] = "".into();
+    json["checksum"] = codec::checksum(path, json.to_string().as_bytes()).into();
+    format!("{json:#}\n").into()
+}
+
+fn from_json<T: DeserializeOwned>(path: &str, bytes: &[u8]) -> Result<T> {
+    let json = serde_json::from_slice(bytes).ok().map(Value::Object);
+    let json = json.filter(|json| with_checksum(path, json.clone()) == bytes);
+    let json = json.ok_or_else(|| Error::damaged(path, "its checksum is wrong"))?;
+    if json["format"] != FORMAT {
+        return Err(Error::Failed(format!(
+            "{path} has a newer format; use a newer version of kv"
+        )));
+    }
+    serde_json::from_value(json).map_err(|error| Error::damaged(path, error))
+}

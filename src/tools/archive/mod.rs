@@ -1,0 +1,210 @@
+//! `kv archive`: a continuous backup, from which each revision can be restored.
+//!
+//! The archiver is a client of kv or etcd. An archive is a set of chains. Each chain is a folder with a snapshot (the
+//! base) and the later revisions (the segments):
+//!
+//! ```text
+//! 20261228T180000Z-7f3a9c21/   the start time, and a random number
+//!   started                    empty; limits how often a restarting archiver takes a snapshot
+//!   base                       the snapshot, as the server sent it
+//!   chain.json                 written after the base: its revision, time and SHA-256, the history, the key ID
+//!   FIRST-LAST-TIME.changes    a segment: whole revisions, and the checksum of the previous object
+//!   verified-TIME.json         the result of a test restore
+//! ```
+//!
+//! One process writes the data of a chain, and no object is ever changed. So there are no locks, and a second archiver
+//! only costs space.
+
+mod bucket;
+mod catalog;
+mod codec;
+mod feed;
+mod metrics;
+mod replay;
+mod restore;
+mod run;
+mod s3;
+mod scratch;
+mod segment;
+mod status;
+#[cfg(test)]
+mod tests;
+mod verify;
+mod writer;
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+use std::{fmt, io};
+
+use clap::{Args, CommandFactory, Parser, Subcommand};
+use kv_base::Fault;
+use kv_base::text::go;
+use kv_cli::failure::{Exit, Failure};
+use kv_cli::voice::Voice;
+use kv_cli::{driver, parse};
+use kv_ctl::context::Context;
+use kv_ctl::flags::Globals;
+use kv_runtime::signals::Signals;
+
+use self::bucket::Bucket;
+use self::codec::Keys;
+use crate::adopt::follow::side::Stop;
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Back up continuously, and restore to any second
+///
+/// An archive is a directory or s3://bucket/path. Credentials and the endpoint for S3 come from the usual AWS_
+/// variables, or from workload identity.
+#[derive(Debug, Parser)]
+#[command(name = "kv archive", disable_help_subcommand = true)]
+struct Program {
+    #[command(flatten)]
+    globals: Globals,
+
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    Run(run::Run),
+    Status(status::Status),
+    Restore(restore::Restore),
+    Verify(verify::Verify),
+}
+
+impl Command {
+    async fn run(self, context: &mut Context) -> std::result::Result<(), Failure> {
+        let mut signals = Signals::new().map_err(Failure::error)?;
+        match self {
+            Command::Run(command) => command.run(context, signals).await,
+            Command::Status(command) => until_signal(command.run(context), &mut signals).await,
+            Command::Restore(command) => until_signal(command.run(), &mut signals).await,
+            Command::Verify(command) => until_signal(command.run(), &mut signals).await,
+        }
+    }
+}
+
+/// Drops `command` after a signal, which removes its temporary files.
+async fn until_signal(
+    command: impl Future<Output = std::result::Result<(), Failure>>,
+    signals: &mut Signals,
+) -> std::result::Result<(), Failure> {
+    tokio::select! {
+        outcome = command => outcome,
+        _ = signals.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
+    }
+}
+
+/// Returns the clap definitions, for help, completion and the manual page.
+pub fn command() -> clap::Command {
+    Program::command()
+}
+
+/// Runs the program; the first argument is its name.
+pub fn main(args: Vec<OsString>) -> ExitCode {
+    kv_cli::end(Voice::Own, run(&args))
+}
+
+fn run(args: &[OsString]) -> std::result::Result<(), Failure> {
+    let root = command();
+    let line = parse::parse(&root, args)?;
+    let Some(Program { command, .. }) = driver::read(&line, parse::check_extra_words)? else {
+        return Ok(());
+    };
+    driver::block_on(command.run(&mut Context::new(Voice::Own, &line)))
+}
+
+// The arguments of the commands that read or write data.
+#[derive(Debug, Args)]
+struct Location {
+    #[arg(value_name = "url")]
+    url: String,
+
+    /// File with encryption keys, one in each line: the first encrypts, and all decrypt. To make one: openssl rand -hex 32
+    #[arg(long, value_name = "filename")]
+    key_file: Option<PathBuf>,
+}
+
+impl Location {
+    fn open(&self) -> Result<Archive> {
+        let keys = self.key_file.as_deref().map(Keys::read).transpose()?;
+        Ok(Archive {
+            bucket: Bucket::open(&self.url)?,
+            keys: keys.unwrap_or_default(),
+        })
+    }
+}
+
+/// The objects of an archive, and the keys for them.
+struct Archive {
+    bucket: Bucket,
+    keys: Keys,
+}
+
+type Result<T> = std::result::Result<T, Error>;
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    /// The archive has wrong data, or lacks an object. Another attempt would fail too.
+    #[error("{0}")]
+    Damaged(String),
+    #[error("{0}")]
+    Failed(String),
+    #[error(transparent)]
+    Cluster(#[from] Stop),
+    #[error("cannot use a temporary file: {}; free some disk space, or choose another directory", kv_cli::reason(.0))]
+    Scratch(#[from] io::Error),
+}
+
+impl Error {
+    fn damaged(object: &str, reason: impl fmt::Display) -> Error {
+        Error::Damaged(format!("{object} is damaged: {reason}"))
+    }
+
+    fn missing(object: &str) -> Error {
+        Error::Damaged(format!("{object} is missing"))
+    }
+}
+
+impl From<Fault> for Error {
+    fn from(fault: Fault) -> Error {
+        match fault {
+            Fault::Damaged { .. } => Error::Damaged(fault.to_string()),
+            _ => Error::Failed(fault.to_string()),
+        }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::error(error)
+    }
+}
+
+/// Parses a duration of Go, or a number of days such as `7d`.
+fn parse_duration(text: &str) -> std::result::Result<Duration, String> {
+    match text.strip_suffix('d').map(str::parse::<u32>) {
+        Some(Ok(days)) => Ok(DAY * days),
+        _ => go::parse_duration(text),
+    }
+}
+
+/// The current time in milliseconds since the Unix epoch. All times in an archive have this unit.
+fn now_ms() -> i64 {
+    jiff::Timestamp::now().as_millisecond()
+}
+
+/// Returns the time that has passed since `time_ms`, or zero if that is in the future.
+fn age(time_ms: i64) -> Duration {
+    Duration::from_millis(now_ms().saturating_sub(time_ms).max(0) as u64)
+}
+
+/// Formats a time as `--to` accepts it.
+fn format_time(time_ms: i64) -> String {
+    let time = jiff::Timestamp::from_millisecond(time_ms).unwrap_or_default();
+    format!("{time:.3}")
+}

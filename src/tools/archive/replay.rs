@@ -1,0 +1,330 @@
+//! Rebuilds the state of a cluster from a chain, in a temporary directory. No server or clock runs, so no lease expires.
+
+use std::collections::VecDeque;
+use std::fs::{self, File};
+use std::io::{BufReader, BufWriter, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use aws_lc_rs::digest;
+use futures_util::{StreamExt, stream};
+use kv_api::kvpb::FollowChanges;
+use kv_api::mvccpb::KeyValue;
+use kv_base::tables::{self, Batch, Table, View};
+use kv_cli::failure::Failure;
+use kv_cli::progress;
+use kv_cli::voice::Voice;
+use kv_client::history::Point;
+use kv_etcd_files::export;
+use kv_runtime::blocking::blocking;
+use kv_state::machine::Machine;
+use kv_state::machine::replay::Replay;
+use kv_state::machine::snapshot::Export;
+use kv_state::mvcc::record::Record;
+use kv_storage::tables::Tables;
+use parking_lot::Mutex;
+
+use super::catalog::{BASE, Chain, Moment};
+use super::codec::{self, Key};
+use super::scratch::Scratch;
+use super::segment::{self, Entry};
+use super::{Archive, Error, Result};
+use crate::etcdutl::database::Database;
+
+/// How many segments are downloaded at the same time.
+const DOWNLOADS: usize = 8;
+
+/// A chain that is replayed up to some revision.
+pub(super) struct Replayer<'a> {
+    archive: &'a Archive,
+    chain: &'a Chain,
+    /// How many segments were read.
+    read: usize,
+    /// The chain is known to be restorable up to here.
+    pub(super) intact: Moment,
+    /// Only one blocking thread at a time uses it.
+    state: Arc<Mutex<State>>,
+    scratch: Scratch,
+}
+
+struct State {
+    replay: Replay,
+    tables: Tables,
+    key: Option<Key>,
+    /// The path, the checksum and the end of the last object that was read.
+    path: String,
+    checksum: String,
+    end: Moment,
+    /// The revisions of that object that are not applied yet.
+    pending: VecDeque<Entry>,
+    /// The last applied revision.
+    applied: Moment,
+}
+
+impl<'a> Replayer<'a> {
+    /// Downloads and loads the base.
+    pub(super) async fn load(
+        archive: &'a Archive,
+        chain: &'a Chain,
+        scratch: Scratch,
+    ) -> Result<Replayer<'a>> {
+        let key = archive
+            .keys
+            .find(&chain.id, chain.manifest.key_id.as_deref())?;
+        let (name, packed) = (format!("{}/{BASE}", chain.id), scratch.join("packed"));
+        let bar = progress::bytes(Voice::Own, "downloading", chain.base_bytes);
+        archive
+            .bucket
+            .download(&name, chain.base_bytes, &packed, &bar)
+            .await?;
+        bar.finish_and_clear();
+        let owned = chain.clone();
+        let state = blocking(move || State::load(&owned, key, &packed)).await?;
+        Ok(Replayer {
+            archive,
+            chain,
+            read: 0,
+            intact: chain.manifest.base,
+            state: Arc::new(Mutex::new(state)),
+            scratch,
+        })
+    }
+
+    /// Applies the revisions up to `point`, or up to the end of the chain.
+    pub(super) async fn advance(&mut self, point: Point) -> Result<()> {
+        let (bucket, chain) = (&self.archive.bucket, self.chain);
+        let segments = &chain.segments[self.read..];
+        let bar = progress::count(Voice::Own, "replaying", segments.len() as u64, "segments");
+        let download = async |name: segment::Name| (name, bucket.get(&name.path(&chain.id)).await);
+        let mut downloads = stream::iter(segments.iter().copied())
+            .map(download)
+            .buffered(DOWNLOADS);
+        while let Some(end) = self.with(move |state| state.apply(point)).await?
+            && end.compare(point).is_lt()
+            && let Some((name, object)) = downloads.next().await
+        {
+            self.intact = end;
+            let (path, object) = (name.path(&chain.id), object?);
+            self.with(move |state| state.read(name, path, &object))
+                .await?;
+            self.read += 1;
+            bar.inc(1);
+        }
+        bar.finish_and_clear();
+        Ok(())
+    }
+
+    /// Writes a snapshot of the current keys to a temporary file. Returns the file, the moment and the number of keys.
+    pub(super) async fn save(&self, is_for_etcd: bool) -> Result<(PathBuf, Moment, u64)> {
+        let path = self.scratch.join("restored");
+        let bar = progress::time(Voice::Own, "writing the snapshot".into());
+        let saved = self.with(move |state| {
+            state.compact()?;
+            let machine = state.replay.machine();
+            write_snapshot(machine, &state.tables, is_for_etcd, &path)?;
+            Ok((path, state.applied, machine.store.live_keys()))
+        });
+        let saved = saved.await;
+        bar.finish_and_clear();
+        saved
+    }
+
+    /// Fails unless both have the same keys, with the same values, revisions, versions and leases.
+    pub(super) async fn compare(&self, other: &Replayer<'_>) -> Result<()> {
+        let (theirs, ids) = (
+            other.state.clone(),
+            [self.chain.id.clone(), other.chain.id.clone()],
+        );
+        let bar = progress::time(Voice::Own, "comparing the keys".into());
+        let compared = self.with(move |ours| {
+            let mut theirs = theirs.lock();
+            ours.compact()?;
+            theirs.compact()?;
+            let Some(kv) = first_difference(ours.keys(), theirs.keys())? else {
+                return Ok(());
+            };
+            // Name the revision instead of the key: the result of a test is not encrypted.
+            Err(Error::Damaged(format!(
+                "{} and the base of {} differ in the key that changed at revision {}",
+                ids[0], ids[1], kv.mod_revision
+            )))
+        });
+        let compared = compared.await;
+        bar.finish_and_clear();
+        compared
+    }
+
+    async fn with<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut State) -> T + Send + 'static,
+    ) -> T {
+        let state = self.state.clone();
+        blocking(move || work(&mut state.lock())).await
+    }
+}
+
+impl State {
+    fn load(chain: &Chain, key: Option<Key>, packed: &Path) -> Result<State> {
+        let (path, base) = (format!("{}/{BASE}", chain.id), chain.manifest.base);
+        let bar = progress::time(Voice::Own, "unpacking".into());
+        if codec::sha256(File::open(packed)?)? != chain.manifest.sha256 {
+            return Err(Error::damaged(&path, "its checksum is wrong"));
+        }
+        let snapshot = packed.with_file_name("snapshot");
+        let mut out = BufWriter::new(File::create(&snapshot)?);
+        codec::unpack(
+            key.as_ref(),
+            &path,
+            BufReader::new(File::open(packed)?),
+            &mut out,
+        )?;
+        out.flush()?;
+        fs::remove_file(packed)?;
+        let invalid = |failure: Failure| Error::damaged(&path, failure.message.unwrap_or_default());
+        let database = Database::open(&snapshot, Duration::ZERO).map_err(invalid)?;
+        bar.finish_and_clear();
+        let bar = progress::bytes(Voice::Own, "loading", snapshot.metadata()?.len());
+        let dir = packed.with_file_name("tables");
+        fs::create_dir(&dir)?;
+        let tables = Tables::open_offline(&dir)?;
+        let status = database.read(&bar, &mut |batch| write(&tables, batch))?;
+        fs::remove_file(snapshot)?;
+        let replay = Replay::new(&tables, &status)?;
+        bar.finish_and_clear();
+        if replay.machine().store.revision() != base.revision {
+            return Err(Error::damaged(
+                &path,
+                "it has another revision than its manifest",
+            ));
+        }
+        Ok(State {
+            replay,
+            tables,
+            key,
+            path,
+            checksum: chain.checksum.clone(),
+            end: base,
+            pending: VecDeque::new(),
+            applied: base,
+        })
+    }
+
+    /// Decodes the next segment.
+    fn read(&mut self, name: segment::Name, path: String, object: &[u8]) -> Result<()> {
+        let (segment, checksum) = segment::open(self.key.as_ref(), &path, object)?;
+        if segment.previous != self.checksum {
+            return Err(Error::missing(&format!("the object before {path}")));
+        }
+        self.pending = segment.entries.into();
+        self.pending.retain(|entry| entry.revision >= name.first);
+        (self.path, self.checksum, self.end) = (path, checksum, self.end.extend(name.end));
+        Ok(())
+    }
+
+    /// Applies the pending revisions up to `point`. If that was all of them, returns the end of their segment.
+    fn apply(&mut self, point: Point) -> Result<Option<Moment>> {
+        let mut batch = Batch::default();
+        while let Some(entry) = self
+            .pending
+            .pop_front_if(|entry| entry.moment().compare(point).is_le())
+        {
+            self.applied = entry.moment();
+            let changes = FollowChanges {
+                records: entry.records,
+                compacted: 0,
+            };
+            if self
+                .replay
+                .append(&mut batch, &changes, &entry.leases, &entry.origin)
+                .is_err()
+            {
+                let reason = format!(
+                    "revision {} does not continue the earlier ones",
+                    entry.revision
+                );
+                return Err(Error::damaged(&self.path, reason));
+            }
+        }
+        write(&self.tables, batch)?;
+        if !self.pending.is_empty() {
+            return Ok(None);
+        }
+        if self.replay.machine().store.revision() != self.end.revision {
+            return Err(Error::damaged(&self.path, "its last revisions are missing"));
+        }
+        Ok(Some(self.end))
+    }
+
+    fn compact(&mut self) -> Result<()> {
+        self.replay.compact(&mut |batch| write(&self.tables, batch))
+    }
+
+    /// Returns the current keys after a compaction, in the order of their revisions.
+    fn keys(&self) -> impl Iterator<Item = tables::Result<KeyValue>> {
+        let pairs = tables::pages(&self.tables, Table::Revisions).flat_map(|page| match page {
+            Ok(pairs) => pairs.into_iter().map(Ok).collect(),
+            Err(fault) => vec![Err(fault)],
+        });
+        let records = pairs.map(|pair| pair.and_then(|(key, value)| Record::parse(&key, value)));
+        let live = records.filter(|record| !record.as_ref().is_ok_and(Record::is_tombstone));
+        live.map(|record| Ok(record?.kv))
+    }
+}
+
+fn write(tables: &Tables, batch: Batch) -> Result<()> {
+    tables.write(batch, 0);
+    // Failed tables would buffer all further records. A flush returns their fault.
+    if tables.has_ended() {
+        tables.flush()?;
+    }
+    Ok(())
+}
+
+fn first_difference(
+    mut ours: impl Iterator<Item = tables::Result<KeyValue>>,
+    mut theirs: impl Iterator<Item = tables::Result<KeyValue>>,
+) -> Result<Option<KeyValue>> {
+    loop {
+        let (our, their) = (ours.next().transpose()?, theirs.next().transpose()?);
+        if our != their || our.is_none() {
+            return Ok(our
+                .into_iter()
+                .chain(their)
+                .min_by_key(|kv| kv.mod_revision));
+        }
+    }
+}
+
+/// Durably writes a snapshot file, as `kv snapshot save` would. All compacted records must have been deleted.
+pub(super) fn write_snapshot(
+    machine: &Machine,
+    view: &dyn View,
+    is_for_etcd: bool,
+    path: &Path,
+) -> Result<()> {
+    let failed = |error| Error::Failed(format!("cannot write the snapshot: {error}"));
+    let mut export = Export::begin(machine);
+    if is_for_etcd {
+        if export::has_v2_data(machine) {
+            kv_cli::remark(
+                "Warning: a snapshot in etcd's format lacks the keys and users of the v2 API.",
+            );
+        }
+        export = export.with_format(export::Database::new(machine, None, |_: &Record| true));
+        while !export.measure(view).map_err(failed)? {}
+    }
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?;
+    let mut hash = digest::Context::new(&digest::SHA256);
+    while let Some(part) = export.next(view).map_err(failed)? {
+        hash.update(&part);
+        file.write_all(&part)?;
+    }
+    file.write_all(hash.finish().as_ref())?;
+    Ok(file.sync_all()?)
+}

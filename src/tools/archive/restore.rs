@@ -1,0 +1,169 @@
+//! `kv archive restore`: writes the snapshot of one moment. It is exact, or there is no file.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use kv_base::text::quote_for_shell;
+use kv_cli::failure::Failure;
+use kv_client::history::{self, Point};
+
+use super::catalog::{Catalog, Chain, Moment};
+use super::replay::Replayer;
+use super::scratch::Scratch;
+use super::{Archive, Error, Location, Result, status};
+
+/// Write a snapshot of the latest or of an earlier moment
+///
+/// Restore each member from this file with `kv utl snapshot restore`. Its directory needs space for three times the
+/// database.
+#[derive(Debug, Args)]
+#[command(override_usage = "restore <url> <filename> [options]")]
+pub(super) struct Restore {
+    #[command(flatten)]
+    location: Location,
+
+    #[arg(value_name = "filename")]
+    file: PathBuf,
+
+    /// A revision, or a time such as '10 minutes ago', 14:05 or '2026-03-01 14:05' (default: the latest revision)
+    #[arg(long, value_name = "string")]
+    to: Option<String>,
+
+    /// Use this chain; needed if the archive has several histories
+    #[arg(long, value_name = "string")]
+    chain: Option<String>,
+
+    /// Format of the file: `etcd` can be restored by etcd 3.5 to 3.7 and by kv
+    #[arg(long, value_name = "string", default_value = "kv", value_parser = ["kv", "etcd"])]
+    format: String,
+}
+
+impl Restore {
+    pub(super) async fn run(self) -> std::result::Result<(), Failure> {
+        let to = self
+            .to
+            .map(|text| Point::parse(&text, &history::now()))
+            .transpose();
+        let request = Request {
+            to: to.map_err(|reason| Failure::args(format!("invalid --to: {reason}")))?,
+            chain: self.chain.as_deref(),
+            is_for_etcd: self.format == "etcd",
+        };
+        let (moment, keys) = restore(&self.location.open()?, &request, &self.file).await?;
+        let file = quote_for_shell(&self.file.to_string_lossy());
+        let unit = if keys == 1 { "key" } else { "keys" };
+        kv_cli::say(format_args!(
+            "Restored {moment} to {file}: {keys} {unit}.\n\
+             Next, on each member, with its --name, --data-dir and cluster flags:\n  \
+             kv utl snapshot restore {file} --bump-revision=1000000000 --mark-compacted"
+        ));
+        Ok(())
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Request<'a> {
+    /// `None` is the latest revision.
+    pub(super) to: Option<Point>,
+    pub(super) chain: Option<&'a str>,
+    pub(super) is_for_etcd: bool,
+}
+
+/// Writes the snapshot `file`. Returns its moment and the number of its keys.
+pub(super) async fn restore(
+    archive: &Archive,
+    request: &Request<'_>,
+    file: &Path,
+) -> Result<(Moment, u64)> {
+    if file.symlink_metadata().is_ok() {
+        return Err(Error::Failed(format!(
+            "{} exists; remove it, or choose another name",
+            file.display()
+        )));
+    }
+    let catalog = Catalog::read(&archive.bucket).await?;
+    let (chain, point) = choose(&catalog, request)?;
+    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let dir = dir.unwrap_or(Path::new("."));
+    let explain = |error, intact| match error {
+        Error::Damaged(reason) => Error::Damaged(reason + &nearest(&catalog, chain, intact, point)),
+        other => other,
+    };
+    let loaded = Replayer::load(archive, chain, Scratch::inside(dir)?).await;
+    let mut replayer = loaded.map_err(|error| explain(error, None))?;
+    let advanced = replayer.advance(point).await;
+    advanced.map_err(|error| explain(error, Some(replayer.intact)))?;
+    let (temporary, moment, keys) = replayer.save(request.is_for_etcd).await?;
+    fs::rename(temporary, file)?;
+    File::open(dir)?.sync_all()?;
+    Ok((moment, keys))
+}
+
+/// Returns the chain with the shortest way to the requested point, and that point.
+fn choose<'a>(catalog: &'a Catalog, request: &Request<'_>) -> Result<(&'a Chain, Point)> {
+    let chains = catalog.select(request.chain)?;
+    if request.chain.is_none() {
+        // The history and the period of a broken chain are unknown, so it may be the one that the user wants.
+        let broken = catalog.broken.first().map(|(_, reason)| &reason[..]);
+        let forked =
+            "the archive has several histories, because the cluster was restored or replaced";
+        if let Some(reason) = broken.or((catalog.histories().len() > 1).then_some(forked)) {
+            let periods = status::periods(catalog);
+            return Err(Error::Failed(format!(
+                "{reason}; choose a chain with --chain\n{}",
+                periods.trim_end()
+            )));
+        }
+    }
+    let newest = chains
+        .iter()
+        .max_by_key(|chain| chain.newest)
+        .expect("a chain is selected");
+    let point = request.to.unwrap_or(Point::Revision(newest.newest));
+    if let Some(chain) = chains.iter().rfind(|chain| chain.covers(point)) {
+        return Ok((chain, point));
+    }
+    let before = chains
+        .iter()
+        .rfind(|chain| chain.manifest.base.compare(point).is_le());
+    let chain = before.unwrap_or(newest);
+    let reason = chain
+        .damage
+        .as_deref()
+        .unwrap_or("the archive does not have that point");
+    Err(Error::Failed(format!(
+        "{reason}{}",
+        nearest(catalog, chain, Some(chain.end), point)
+    )))
+}
+
+/// Names the restorable points before and after `point`. The chain `used` is restorable only up to `intact`.
+fn nearest(catalog: &Catalog, used: &Chain, intact: Option<Moment>, point: Point) -> String {
+    let related = catalog
+        .chains
+        .iter()
+        .filter(|chain| chain.manifest.history == used.manifest.history);
+    let periods = related.filter_map(|chain| {
+        let end = if chain.id == used.id {
+            intact?
+        } else {
+            chain.end
+        };
+        Some((&chain.id, chain.manifest.base, end))
+    });
+    let (earlier, later): (Vec<_>, Vec<_>) =
+        periods.partition(|(_, start, _)| start.compare(point).is_le());
+    let before = earlier.into_iter().map(|(id, _, end)| (end, id)).max();
+    if let Some((_, id)) = before.filter(|(end, _)| end.compare(point).is_ge()) {
+        return format!("\nAnother chain has that point:  --chain={id}");
+    }
+    let after = later.into_iter().map(|(id, start, _)| (start, id)).min();
+    let line = |(moment, id): (Moment, _)| {
+        format!(
+            "\nNearest restorable point: {moment}:  --chain={id} --to={}",
+            moment.revision
+        )
+    };
+    before.into_iter().chain(after).map(line).collect()
+}

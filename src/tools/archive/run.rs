@@ -1,0 +1,506 @@
+//! `kv archive run`: writes chains, tests them, and deletes old ones.
+//!
+//! Each chain has its own watch, which is opened before its snapshot is taken. A chain continues until the base of the
+//! next one is stored. So two chains overlap, and a slow upload of a base delays no segment.
+
+use std::cell::{Cell, RefCell};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use kv_cli::failure::Failure;
+use kv_client::Config;
+use kv_ctl::context::Context;
+use kv_runtime::blocking::blocking;
+use kv_runtime::signals::Signals;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::bucket::Bucket;
+use super::catalog::{self, Catalog, Chain, History, STARTED};
+use super::feed::{self, Draft, Feed, Resumed};
+use super::metrics::Metrics;
+use super::scratch::Scratch;
+use super::segment::{self, Mark};
+use super::writer::{Base, Plan, Writer};
+use super::{Archive, Error, Location, Result, age, now_ms, parse_duration, verify};
+use crate::adopt::follow::copy;
+use crate::adopt::follow::side::Side;
+
+/// While the store is unavailable, a chain buffers this many bytes. It then stops reading its watch.
+const BUFFER_BYTES: usize = 64 << 20;
+
+/// A new chain begins when the segments are larger than the base, and than this. That limits the time of a restore.
+const MIN_CHAIN_BYTES: u64 = 64 << 20;
+
+/// An idle archiver writes an empty segment after this many milliseconds, so that `status` can tell it from a dead one.
+const IDLE_MS: i64 = 60_000;
+
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long the last segment may take after a signal.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Archive all changes of a cluster, until stopped
+///
+/// Works with kv and with etcd 3.4 to 3.7, and needs the role root. Snapshots and test restores use TMPDIR, which needs
+/// space for four times the database.
+#[derive(Debug, Args)]
+#[command(override_usage = "run <url> [options]")]
+pub(super) struct Run {
+    #[command(flatten)]
+    location: Location,
+
+    /// How often changes are stored; a disaster loses the writes of this time
+    #[arg(long, value_name = "duration", default_value = "10s", value_parser = parse_duration)]
+    interval: Duration,
+
+    /// How far back a restore must be possible; older chains are deleted
+    #[arg(long, value_name = "duration", default_value = "7d", value_parser = parse_duration)]
+    keep: Duration,
+
+    /// URLs at which to serve /metrics
+    #[arg(long, value_name = "string")]
+    listen_metrics_urls: Option<String>,
+
+    /// The age at which a chain is replaced. For tests
+    #[arg(long, hide = true, default_value = "1d", value_parser = parse_duration)]
+    chain_age: Duration,
+
+    /// The shortest time between two snapshots. For tests
+    #[arg(long, hide = true, default_value = "5m", value_parser = parse_duration)]
+    base_pause: Duration,
+}
+
+impl Run {
+    pub(super) async fn run(
+        self,
+        context: &mut Context,
+        mut signals: Signals,
+    ) -> std::result::Result<(), Failure> {
+        if self.interval.is_zero() || self.interval > self.chain_age {
+            return Err(Failure::args(
+                "invalid --interval: give a time between 1ms and 24h",
+            ));
+        }
+        let config = context.settings()?.config.clone();
+        let metrics = Arc::new(Metrics::default());
+        let urls = self.listen_metrics_urls.as_deref();
+        let _listeners = urls.map(|urls| metrics.serve(urls)).transpose()?;
+        Bucket::create(&self.location.url)?;
+        let archiver = Archiver {
+            archive: self.location.open()?,
+            options: self,
+            config,
+            metrics,
+            right_to_begin: Semaphore::new(1),
+            current: RefCell::default(),
+            has_untested: Notify::new(),
+            reported: RefCell::default(),
+            stop: CancellationToken::new(),
+        };
+        let mut chains = pin!(async {
+            archiver.check_setup().await?;
+            tokio::join!(archiver.write_chains(), archiver.write_chains());
+            Ok(())
+        });
+        tokio::select! {
+            outcome = &mut chains => return outcome,
+            () = archiver.maintain() => {}
+            _ = signals.next() => {}
+        }
+        archiver.stop.cancel();
+        let late = |_| Failure::error("stopped before the last changes were stored");
+        timeout(STOP_TIMEOUT, chains).await.map_err(late)?
+    }
+}
+
+struct Archiver {
+    options: Run,
+    config: Config,
+    archive: Archive,
+    metrics: Arc<Metrics>,
+    /// A chain holds this permit until it ends, or needs a successor.
+    right_to_begin: Semaphore,
+    /// The ID of the newest chain that has a base, and the token that ends it.
+    current: RefCell<Option<(String, CancellationToken)>>,
+    has_untested: Notify,
+    /// The last error that was printed. It is not repeated.
+    reported: RefCell<String>,
+    stop: CancellationToken,
+}
+
+/// A draft that waits for its upload.
+struct Queued {
+    draft: Draft,
+    /// True if users or roles differ from those in the base.
+    has_new_users: bool,
+    _memory: OwnedSemaphorePermit,
+}
+
+/// What the reader and the writer of a chain share.
+struct Recording {
+    /// The revision of the base, once that is known.
+    base: Cell<Option<i64>>,
+    /// Whether authentication was on before the snapshot, and the revision of users and roles.
+    auth: Option<(bool, u64)>,
+    stop: CancellationToken,
+}
+
+impl Archiver {
+    /// Fails if the flags or the permissions are wrong. All later errors are retried.
+    async fn check_setup(&self) -> Result<()> {
+        let catalog = Catalog::read(&self.archive.bucket).await?;
+        let side = feed::connect(&self.config).await?;
+        // Like a snapshot, this call needs the role root.
+        side.check(side.client.auth().role_list(Default::default()).await)?;
+        Scratch::new()?;
+        let complete_ms = catalog.chains.iter().map(|chain| chain.end.time_ms).max();
+        self.metrics
+            .complete_ms
+            .store(complete_ms.unwrap_or_else(now_ms), Relaxed);
+        self.note_tests(&catalog);
+        Ok(())
+    }
+
+    /// Writes one chain after the other. Two of these loops take turns.
+    async fn write_chains(&self) {
+        while let Some(Ok(right)) = self
+            .stop
+            .run_until_cancelled(self.right_to_begin.acquire())
+            .await
+        {
+            let stop = self.stop.child_token();
+            if let Err(error) = self.write_chain(right, &stop).await {
+                self.report(error);
+                sleep(RETRY_PAUSE).await;
+            }
+            if stop.is_cancelled() {
+                self.has_untested.notify_one();
+            }
+            stop.cancel();
+        }
+    }
+
+    async fn write_chain(
+        &self,
+        right: SemaphorePermit<'_>,
+        stop: &CancellationToken,
+    ) -> Result<()> {
+        let Some((plan, feed)) = stop.run_until_cancelled(self.begin()).await.transpose()? else {
+            return Ok(());
+        };
+        let (side, first) = (feed.side.clone(), feed.mark.revision);
+        let recording = Recording {
+            base: Cell::new(None),
+            auth: side.auth_status(None).await?,
+            stop: stop.clone(),
+        };
+        let (sender, queue) = mpsc::unbounded_channel();
+        let read = async {
+            self.read(feed, sender, &recording).await;
+            Ok(())
+        };
+        let write = async {
+            let stored = stop.run_until_cancelled(self.store_base(plan, &side, first, &recording));
+            match stored.await.transpose()? {
+                Some((writer, base_bytes)) => {
+                    self.store_segments(writer, base_bytes, queue, right, stop)
+                        .await
+                }
+                None => Ok(()),
+            }
+        };
+        tokio::try_join!(read, write).map(drop)
+    }
+
+    /// Waits until a snapshot may be taken, and opens the watch.
+    async fn begin(&self) -> Result<(Plan, Feed)> {
+        let (bucket, base_pause) = (&self.archive.bucket, self.options.base_pause);
+        let mut catalog = Catalog::read(bucket).await?;
+        let pause = catalog
+            .started_ms
+            .map(|time_ms| base_pause.saturating_sub(age(time_ms)));
+        if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
+            kv_cli::remark(format_args!(
+                "The last snapshot is recent, so the next chain begins in {} s.",
+                pause.as_secs()
+            ));
+            sleep(pause).await;
+            catalog = Catalog::read(bucket).await?;
+        }
+        let side = feed::connect(&self.config).await?;
+        let plan = Plan {
+            id: catalog::new_id(),
+            cluster_id: side.id,
+            history: self.find_history(&catalog, &side).await?,
+            key: self.archive.keys.newest(),
+        };
+        let revision = side.revision().await?;
+        let feed = Feed::open(side, revision).await?;
+        bucket
+            .put(&format!("{}/{STARTED}", plan.id), Bytes::new())
+            .await?;
+        Ok((plan, feed))
+    }
+
+    /// Returns the history of the cluster. It is a new one if the cluster contradicts the archive.
+    async fn find_history(&self, catalog: &Catalog, side: &Side) -> Result<History> {
+        let cluster = side.copy_id;
+        let own = catalog
+            .chains
+            .iter()
+            .filter(|chain| chain.manifest.history.cluster == cluster);
+        let Some(last) = own.max_by_key(|chain| (chain.manifest.history.forks, chain.end)) else {
+            return Ok(History { cluster, forks: 0 });
+        };
+        let resumed = Feed::resume(side.clone(), &self.last_mark(last).await?).await?;
+        let is_fork = matches!(resumed, Resumed::OtherHistory);
+        let forks = last.manifest.history.forks + u32::from(is_fork);
+        Ok(History { cluster, forks })
+    }
+
+    /// Returns the mark at the end of `chain`. It has no digest if the last segment cannot be decoded.
+    async fn last_mark(&self, chain: &Chain) -> Result<Mark> {
+        let mut mark = None;
+        let key = self
+            .archive
+            .keys
+            .find(&chain.id, chain.manifest.key_id.as_deref());
+        if let (Some(name), Ok(key)) = (chain.segments.last(), key) {
+            let path = name.path(&chain.id);
+            let opened = segment::open(key.as_ref(), &path, &self.archive.bucket.get(&path).await?);
+            mark = opened.ok().and_then(|(segment, _)| segment.mark);
+        }
+        Ok(mark.unwrap_or(Mark {
+            revision: chain.end.revision,
+            digest: None,
+        }))
+    }
+
+    /// Takes a snapshot at the revision `first` or later, and stores it. Also returns its size.
+    async fn store_base(
+        &self,
+        plan: Plan,
+        side: &Side,
+        first: i64,
+        recording: &Recording,
+    ) -> Result<(Writer, u64)> {
+        let scratch = Scratch::new()?;
+        let snapshot = scratch.join("snapshot");
+        copy::save(side, &snapshot).await?;
+        let time_ms = now_ms();
+        let base = blocking(move || Base::pack(plan, &snapshot, time_ms)).await?;
+        let revision = base.manifest.base.revision;
+        if revision < first {
+            return Err(Error::Failed(format!(
+                "the snapshot of {side} is older than its revision {first}"
+            )));
+        }
+        recording.base.set(Some(revision));
+        let writer = self
+            .retry(async || base.upload(&self.archive.bucket).await)
+            .await;
+        kv_cli::remark(format_args!(
+            "The chain {} begins with {}.",
+            writer.id, writer.end
+        ));
+        match self
+            .current
+            .replace(Some((writer.id.clone(), recording.stop.clone())))
+        {
+            // The tests begin when the previous chain has ended.
+            Some((_, previous)) if !previous.is_cancelled() => previous.cancel(),
+            _ => self.has_untested.notify_one(),
+        }
+        Ok((writer, base.bytes))
+    }
+
+    /// Queues a draft in each interval, until the chain is stopped or cannot be continued.
+    async fn read(
+        &self,
+        mut feed: Feed,
+        queue: mpsc::UnboundedSender<Queued>,
+        recording: &Recording,
+    ) {
+        let (memory, mut auth) = (Arc::new(Semaphore::new(BUFFER_BYTES)), recording.auth);
+        loop {
+            let (mut draft, is_last) = (Draft::default(), recording.stop.is_cancelled());
+            let end = Instant::now() + self.options.interval;
+            let filled = feed.fill(&mut draft, end, &recording.stop).await;
+            let bytes = (draft.entries.len() + size_of::<Queued>()).min(BUFFER_BYTES);
+            let permit = memory.clone().acquire_many_owned(bytes as u32).await;
+            let queued = Queued {
+                draft,
+                has_new_users: auth != recording.auth,
+                _memory: permit.expect("it is never closed"),
+            };
+            if queue.send(queued).is_err() {
+                return;
+            }
+            match filled {
+                Ok(true) if is_last => return,
+                // A failed connection also fails the next draft.
+                Ok(_) => auth = feed.side.auth_status(auth).await.unwrap_or(auth),
+                Err(error) => {
+                    self.report(error);
+                    match recording
+                        .stop
+                        .run_until_cancelled(self.reconnect(feed, recording))
+                        .await
+                    {
+                        Some(Ok(resumed)) => feed = resumed,
+                        Some(Err(reason)) => return self.report(reason),
+                        None => return,
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits for the cluster, and replaces a broken feed. Fails if the chain cannot be continued.
+    async fn reconnect(&self, broken: Feed, recording: &Recording) -> Result<Feed> {
+        let (cluster, mark) = (broken.side.copy_id, broken.mark.clone());
+        drop(broken);
+        let ends = |reason| {
+            Error::Failed(format!(
+                "the chain ends at revision {}: {reason}",
+                mark.revision
+            ))
+        };
+        // An earlier mark cannot show that the cluster still has the revisions of the base.
+        if recording.base.get().is_none_or(|base| mark.revision < base) {
+            return Err(ends("the connection failed during the snapshot"));
+        }
+        sleep(RETRY_PAUSE.min(self.options.interval)).await;
+        let resumed = self.retry(async || match feed::connect(&self.config).await? {
+            side if side.copy_id == cluster => Feed::resume(side, &mark).await,
+            _ => Ok(Resumed::OtherHistory),
+        });
+        match resumed.await {
+            Resumed::Feed(feed) => Ok(*feed),
+            Resumed::Compacted => Err(ends("the cluster has compacted it")),
+            Resumed::OtherHistory => Err(ends("the cluster was restored or replaced")),
+        }
+    }
+
+    async fn store_segments(
+        &self,
+        mut writer: Writer,
+        base_bytes: u64,
+        mut queue: mpsc::UnboundedReceiver<Queued>,
+        right: SemaphorePermit<'_>,
+        stop: &CancellationToken,
+    ) -> Result<()> {
+        let (start, base, mut right, mut bytes) = (Instant::now(), writer.end, Some(right), 0);
+        while let Some(Queued {
+            draft,
+            has_new_users,
+            _memory,
+        }) = queue.recv().await
+        {
+            let (revision, time_ms) = (draft.mark.revision, draft.time_ms);
+            if revision < writer.end.revision {
+                continue;
+            }
+            // The first segment is needed for its mark, and the last one for its time.
+            let idle_ms = if writer.end == base || stop.is_cancelled() {
+                0
+            } else {
+                IDLE_MS
+            };
+            if revision > writer.end.revision || time_ms > writer.end.time_ms + idle_ms {
+                bytes += draft.entries.len() as u64;
+                let (path, object) = writer.seal(draft).await?;
+                self.retry(async || self.archive.bucket.put(&path, object.clone()).await)
+                    .await;
+                self.reported.take();
+            }
+            self.metrics.complete_ms.fetch_max(time_ms, Relaxed);
+            if start.elapsed() >= self.options.chain_age
+                || bytes > base_bytes.max(MIN_CHAIN_BYTES)
+                || has_new_users && start.elapsed() >= 2 * self.options.base_pause
+            {
+                drop(right.take());
+            }
+        }
+        Ok(())
+    }
+
+    /// Tests chains and deletes old ones, each time a chain has begun. Never returns.
+    async fn maintain(&self) {
+        loop {
+            self.has_untested.notified().await;
+            while let Err(error) = self.test_chains().await {
+                self.report(error);
+                sleep(self.options.base_pause.max(RETRY_PAUSE)).await;
+            }
+            if let Err(error) = self.delete_expired().await {
+                kv_cli::remark(format_args!("Warning: old chains are kept: {error}"));
+            }
+        }
+    }
+
+    async fn test_chains(&self) -> Result<()> {
+        let catalog = Catalog::read(&self.archive.bucket).await?;
+        for chain in verify::untested(&self.archive, &catalog) {
+            match verify::test_and_record(&self.archive, &catalog, chain).await? {
+                None => {
+                    kv_cli::remark(format_args!("The test restore of {} has passed.", chain.id))
+                }
+                Some(error) => self.report(Error::Damaged(format!(
+                    "the test restore of {} has failed: {error}",
+                    chain.id
+                ))),
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete_expired(&self) -> Result<()> {
+        let catalog = Catalog::read(&self.archive.bucket).await?;
+        self.note_tests(&catalog);
+        let current = self.current.borrow().clone().map(|(id, _)| id);
+        for id in verify::expired(&catalog, self.options.keep) {
+            if Some(id) != current.as_deref() {
+                verify::delete(&self.archive.bucket, id).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn note_tests(&self, catalog: &Catalog) {
+        let passed = catalog.chains.iter().filter(|chain| chain.has_passed());
+        let time_ms = passed
+            .filter_map(|chain| Some(chain.test.as_ref()?.time_ms))
+            .max();
+        self.metrics
+            .verified_ms
+            .store(time_ms.unwrap_or(0), Relaxed);
+        let damaged = catalog.chains.iter().filter_map(Chain::problem).count();
+        let damaged = (damaged + catalog.broken.len()) as u64;
+        self.metrics.damaged.store(damaged, Relaxed);
+    }
+
+    async fn retry<T>(&self, action: impl AsyncFn() -> Result<T>) -> T {
+        loop {
+            match action().await {
+                Ok(done) => return done,
+                Err(error) => self.report(error),
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    fn report(&self, error: Error) {
+        self.metrics.failures.fetch_add(1, Relaxed);
+        let text = error.to_string();
+        if self.reported.replace(text.clone()) != text {
+            kv_cli::remark(format_args!("Warning: {text}"));
+        }
+    }
+}

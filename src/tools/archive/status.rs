@@ -1,0 +1,139 @@
+//! `kv archive status`: the restorable periods, the gaps, and the results of the test restores.
+
+use std::time::Duration;
+
+use clap::Args;
+use kv_base::text::format_duration;
+use kv_cli::failure::{Exit, Failure};
+use kv_cli::format::Format;
+use kv_ctl::context::Context;
+use serde_json::{Value, json};
+
+use super::bucket::Bucket;
+use super::catalog::{Catalog, Chain, EMPTY, Moment};
+use super::{age, format_time, parse_duration};
+
+/// Show what can be restored, and the last test restore
+///
+/// Needs neither the cluster nor the key. The exit code is 1 if the archive is stale or damaged, or a test has failed.
+#[derive(Debug, Args)]
+#[command(override_usage = "status <url> [options]")]
+pub(super) struct Status {
+    #[arg(value_name = "url")]
+    url: String,
+
+    /// The archive is stale if it ends longer ago than this
+    #[arg(long, value_name = "duration", default_value = "5m", value_parser = parse_duration)]
+    max_age: Duration,
+}
+
+impl Status {
+    pub(super) async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let format = context.format()?;
+        let catalog = Catalog::read(&Bucket::open(&self.url)?).await?;
+        let (summary, problems) = (summary(&catalog), problems(&catalog, self.max_age));
+        match format {
+            Format::Simple => {
+                let problems = problems
+                    .iter()
+                    .map(|problem| format!("Problem: {problem}\n"));
+                kv_cli::show(&format!(
+                    "{}{summary}\n{}",
+                    periods(&catalog),
+                    String::from_iter(problems)
+                ));
+            }
+            Format::Json => {
+                let chains = Value::from_iter(catalog.chains.iter().map(to_json));
+                kv_cli::say(json!({"summary": summary, "problems": problems, "chains": chains}));
+            }
+            _ => {
+                return Err(Failure::feature(
+                    "status has no such format; use --write-out=simple or json",
+                ));
+            }
+        }
+        if problems.is_empty() {
+            Ok(())
+        } else {
+            Err(Failure::reported(Exit::Error))
+        }
+    }
+}
+
+/// Lists the chains of each history, and the gaps between them.
+pub(super) fn periods(catalog: &Catalog) -> String {
+    let mut text = String::new();
+    for history in catalog.histories() {
+        text += &format!("History {history}\n");
+        let mut covered: Option<Moment> = None;
+        for chain in catalog
+            .chains
+            .iter()
+            .filter(|chain| chain.manifest.history == history)
+        {
+            let (start, end) = (chain.manifest.base, chain.end);
+            if let Some(last) = covered.filter(|last| last.time_ms < start.time_ms) {
+                text += &format!("  gap from {last} to {start}\n");
+            }
+            covered = covered.max(Some(end));
+            let test = match &chain.test {
+                _ if chain.problem().is_some() => "damaged",
+                Some(test) if test.compared_with.is_some() => {
+                    "tested, and equal to the next snapshot"
+                }
+                Some(_) => "tested",
+                None => "not tested yet",
+            };
+            text += &format!("  {}: {test}\n    from {start}\n    to   {end}\n", chain.id);
+        }
+    }
+    text
+}
+
+fn newest(catalog: &Catalog) -> Option<&Chain> {
+    catalog.chains.iter().max_by_key(|chain| chain.end.time_ms)
+}
+
+fn summary(catalog: &Catalog) -> String {
+    let Some(chain) = newest(catalog) else {
+        return "Nothing can be restored.".into();
+    };
+    let tests = catalog
+        .chains
+        .iter()
+        .filter_map(|chain| chain.test.as_ref());
+    let tested = tests.map(|test| test.time_ms).max().map(format_time);
+    format!(
+        "The cluster {:x} is archived up to {}.\nLast test restore: {}.",
+        chain.manifest.cluster_id,
+        chain.end,
+        tested.as_deref().unwrap_or("none")
+    )
+}
+
+pub(super) fn problems(catalog: &Catalog, max_age: Duration) -> Vec<String> {
+    let stale = match newest(catalog).map(|chain| age(chain.end.time_ms)) {
+        None => Some(EMPTY.into()),
+        Some(age) => (age > max_age).then(|| {
+            let age = format_duration(Duration::from_secs(age.as_secs()));
+            format!("the archive ended {age} ago; start `kv archive run`, or read its log")
+        }),
+    };
+    let broken = catalog.broken.iter().map(|(_, reason)| reason.clone());
+    let damaged = broken.chain(catalog.chains.iter().filter_map(Chain::problem));
+    let damaged = damaged.map(|reason| {
+        format!("{reason}; restart the archiver for a new chain, and delete the damaged one")
+    });
+    stale.into_iter().chain(damaged).collect()
+}
+
+fn to_json(chain: &Chain) -> Value {
+    json!({
+        "id": chain.id,
+        "history": chain.manifest.history.to_string(),
+        "from": chain.manifest.base,
+        "to": chain.end,
+        "test": chain.test,
+    })
+}

@@ -1,0 +1,152 @@
+//! Test restores, `kv archive verify`, and the retention that depends on their results.
+
+use std::time::Duration;
+
+use clap::Args;
+use kv_cli::failure::Failure;
+use kv_client::history::Point;
+
+use super::bucket::Bucket;
+use super::catalog::{self, BASE, Catalog, Chain, MANIFEST, TEST_PREFIX, Test};
+use super::replay::Replayer;
+use super::scratch::Scratch;
+use super::{Archive, DAY, Error, Location, Result, age, now_ms};
+
+/// Download and replay each chain, and compare it with the next snapshot
+///
+/// Changes nothing. Uses TMPDIR, which needs space for four times the database.
+#[derive(Debug, Args)]
+#[command(override_usage = "verify <url> [options]")]
+pub(super) struct Verify {
+    #[command(flatten)]
+    location: Location,
+
+    /// Test only this chain
+    #[arg(long, value_name = "string")]
+    chain: Option<String>,
+}
+
+impl Verify {
+    pub(super) async fn run(self) -> std::result::Result<(), Failure> {
+        Ok(verify(&self.location.open()?, self.chain.as_deref()).await?)
+    }
+}
+
+/// Tests the chain `id` or all chains, and prints those that pass.
+pub(super) async fn verify(archive: &Archive, id: Option<&str>) -> Result<()> {
+    let catalog = Catalog::read(&archive.bucket).await?;
+    let broken = catalog.broken.iter().filter(|_| id.is_none());
+    let mut problems: Vec<String> = broken.map(|(_, reason)| reason.clone()).collect();
+    for chain in catalog.select(id)? {
+        let next = comparable(archive, &catalog, chain);
+        let compared = next.map(|next| format!(", and equal to the base of {}", next.id));
+        match test(archive, chain, next).await {
+            Ok(()) => kv_cli::say(format_args!(
+                "{}: restorable up to revision {}{}",
+                chain.id,
+                chain.end.revision,
+                compared.unwrap_or_default()
+            )),
+            Err(error) => problems.push(error.to_string()),
+        }
+    }
+    if problems.is_empty() {
+        Ok(())
+    } else {
+        Err(Error::Failed(problems.join("\n")))
+    }
+}
+
+/// Returns the next chain whose base has a revision that `chain` has too.
+fn comparable<'a>(archive: &Archive, catalog: &'a Catalog, chain: &'a Chain) -> Option<&'a Chain> {
+    let mut readable = catalog.after(chain).filter(|next| has_key(archive, next));
+    readable.find(|next| chain.covers(Point::Revision(next.manifest.base.revision)))
+}
+
+/// Replays all of `chain`, and compares it with the base of `next` on the way.
+async fn test(archive: &Archive, chain: &Chain, next: Option<&Chain>) -> Result<()> {
+    if let Some(damage) = &chain.damage {
+        return Err(Error::Damaged(damage.clone()));
+    }
+    let mut replayer = Replayer::load(archive, chain, Scratch::new()?).await?;
+    if let Some(next) = next {
+        replayer
+            .advance(Point::Revision(next.manifest.base.revision))
+            .await?;
+        replayer
+            .compare(&Replayer::load(archive, next, Scratch::new()?).await?)
+            .await?;
+    }
+    replayer.advance(Point::Revision(i64::MAX)).await
+}
+
+/// Returns the chains that have changed since their last test, or that can now be compared.
+pub(super) fn untested<'a>(archive: &Archive, catalog: &'a Catalog) -> Vec<&'a Chain> {
+    let needs_test = |chain: &&Chain| {
+        let next = comparable(archive, catalog, chain).map(|next| &next.id);
+        let is_current = |test: &Test| {
+            test.segments == chain.segments.len() && test.compared_with.as_ref() == next
+        };
+        has_key(archive, chain) && !chain.test.as_ref().is_some_and(is_current)
+    };
+    catalog.chains.iter().filter(needs_test).collect()
+}
+
+fn has_key(archive: &Archive, chain: &Chain) -> bool {
+    archive
+        .keys
+        .find(&chain.id, chain.manifest.key_id.as_deref())
+        .is_ok()
+}
+
+/// Tests `chain`, and stores the result. Returns why the test has failed. Stores nothing if the test could not be run.
+pub(super) async fn test_and_record(
+    archive: &Archive,
+    catalog: &Catalog,
+    chain: &Chain,
+) -> Result<Option<String>> {
+    let next = comparable(archive, catalog, chain);
+    let error = match test(archive, chain, next).await {
+        Err(Error::Damaged(reason)) => Some(reason),
+        tested => tested.map(|()| None)?,
+    };
+    let result = Test {
+        time_ms: now_ms(),
+        segments: chain.segments.len(),
+        revision: chain.end.revision,
+        compared_with: next.map(|next| next.id.clone()),
+        error,
+    };
+    let path = format!("{}/{TEST_PREFIX}{:013}.json", chain.id, result.time_ms);
+    archive
+        .bucket
+        .put(&path, catalog::to_json(&path, &result))
+        .await?;
+    Ok(result.error)
+}
+
+/// Returns the folders that may be deleted. A chain must have ended more than `keep` ago, and a later chain of its
+/// history must have passed its test.
+pub(super) fn expired(catalog: &Catalog, keep: Duration) -> Vec<&str> {
+    let is_expired = |chain: &&Chain| {
+        let replaces =
+            |later: &Chain| later.has_passed() && later.end.revision >= chain.end.revision;
+        age(chain.end.time_ms) > keep && catalog.after(chain).any(replaces)
+    };
+    let chains = catalog
+        .chains
+        .iter()
+        .filter(is_expired)
+        .map(|chain| &chain.id[..]);
+    // Another archiver may still upload the base of a younger remnant.
+    let remnants = catalog
+        .remnants
+        .iter()
+        .filter(|(_, changed_ms)| age(*changed_ms) > DAY);
+    chains.chain(remnants.map(|(id, _)| &id[..])).collect()
+}
+
+/// Deletes a chain. If that is interrupted, the rest is a remnant, and not a damaged chain.
+pub(super) async fn delete(bucket: &Bucket, id: &str) -> Result<()> {
+    bucket.delete(id, &[MANIFEST, BASE]).await
+}

@@ -1,0 +1,138 @@
+//! Turns a snapshot and the later revisions into the objects of a chain.
+
+use std::fs::File;
+use std::io::{BufWriter, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use indicatif::ProgressBar;
+use kv_cli::failure::Failure;
+use kv_cli::progress;
+use kv_cli::voice::Voice;
+use kv_runtime::blocking::blocking;
+use prost::Message;
+
+use super::bucket::Bucket;
+use super::catalog::{self, BASE, History, MANIFEST, Manifest, Moment};
+use super::codec::{self, Key};
+use super::feed::Draft;
+use super::segment::{self, Segment};
+use super::{Error, Result};
+use crate::etcdutl::database::Database;
+
+/// What is known about a chain before its snapshot is taken.
+pub(super) struct Plan {
+    pub(super) id: String,
+    pub(super) cluster_id: u64,
+    pub(super) history: History,
+    pub(super) key: Option<Key>,
+}
+
+/// A base that is ready for the upload. A retry therefore sends the same bytes.
+pub(super) struct Base {
+    plan: Plan,
+    file: PathBuf,
+    pub(super) manifest: Manifest,
+    /// The size of the snapshot before compression.
+    pub(super) bytes: u64,
+}
+
+impl Base {
+    /// Verifies the snapshot, and replaces it with a packed file. It has no change after `time_ms`. Blocks.
+    pub(super) fn pack(plan: Plan, snapshot: &Path, time_ms: i64) -> Result<Base> {
+        let invalid = |failure: Failure| {
+            Error::Failed(format!(
+                "the member has sent an invalid snapshot: {}",
+                failure.message.unwrap_or_default()
+            ))
+        };
+        let database = Database::open(snapshot, Duration::ZERO).map_err(invalid)?;
+        database.check_digest().map_err(invalid)?;
+        // Only the file knows its revision: the cluster has changed since any earlier call.
+        let status = database.status(&ProgressBar::hidden()).map_err(invalid)?;
+        let file = snapshot.with_extension("packed");
+        let mut out = BufWriter::new(File::create(&file)?);
+        let bar = progress::bytes(Voice::Own, "compressing", status.size);
+        let name = format!("{}/{BASE}", plan.id);
+        codec::pack(
+            plan.key.as_ref(),
+            &name,
+            bar.wrap_read(File::open(snapshot)?),
+            &mut out,
+        )?;
+        out.flush()?;
+        bar.finish_and_clear();
+        std::fs::remove_file(snapshot)?;
+        let manifest = Manifest {
+            cluster_id: plan.cluster_id,
+            history: plan.history,
+            base: Moment {
+                revision: status.revision,
+                time_ms,
+            },
+            sha256: codec::sha256(File::open(&file)?)?,
+            key_id: plan.key.as_ref().map(Key::id),
+        };
+        Ok(Base {
+            plan,
+            file,
+            manifest,
+            bytes: status.size,
+        })
+    }
+
+    /// Stores the base, and then the manifest, with which the chain exists.
+    pub(super) async fn upload(&self, bucket: &Bucket) -> Result<Writer> {
+        let id = &self.plan.id;
+        let bar = progress::bytes(Voice::Own, "uploading", self.file.metadata()?.len());
+        let uploaded = bucket
+            .upload(&format!("{id}/{BASE}"), &self.file, &bar)
+            .await;
+        bar.finish_and_clear();
+        uploaded?;
+        let path = format!("{id}/{MANIFEST}");
+        let manifest = catalog::to_json(&path, &self.manifest);
+        bucket.put(&path, manifest.clone()).await?;
+        Ok(Writer {
+            id: id.clone(),
+            key: self.plan.key.clone(),
+            previous: codec::checksum(&path, &manifest),
+            end: self.manifest.base,
+        })
+    }
+}
+
+/// The end of a chain whose base is stored.
+pub(super) struct Writer {
+    pub(super) id: String,
+    pub(super) end: Moment,
+    key: Option<Key>,
+    /// The checksum of the last object.
+    previous: String,
+}
+
+impl Writer {
+    /// Returns the path and the bytes of the next segment. The caller must store it before any later one.
+    pub(super) async fn seal(&mut self, draft: Draft) -> Result<(String, Bytes)> {
+        let name = segment::Name {
+            first: self.end.revision + 1,
+            end: Moment {
+                revision: draft.mark.revision,
+                time_ms: draft.time_ms,
+            },
+        };
+        assert!(name.end > self.end, "each segment extends its chain");
+        let rest = Segment {
+            entries: Vec::new(),
+            previous: self.previous.clone(),
+            mark: Some(draft.mark),
+        };
+        let (key, path, mut message) = (self.key.clone(), name.path(&self.id), draft.entries);
+        message.extend(rest.encode_to_vec());
+        let (object, checksum) =
+            blocking(move || segment::seal(key.as_ref(), &path, &message)).await?;
+        (self.previous, self.end) = (checksum, self.end.extend(name.end));
+        Ok((name.path(&self.id), object))
+    }
+}
