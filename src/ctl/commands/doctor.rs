@@ -19,7 +19,11 @@ use crate::render::{JsonStyle, Page, Render};
 /// and notes.
 #[derive(Debug, Args)]
 #[command(override_usage = "doctor")]
-pub(crate) struct Doctor {}
+pub(crate) struct Doctor {
+    /// Also check this archive of `kv archive run`: a directory, or s3://bucket/path
+    #[arg(long, value_name = "url")]
+    archive: Option<String>,
+}
 
 impl Doctor {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
@@ -37,6 +41,10 @@ impl Doctor {
         for (_, finding) in &mut findings {
             let lines = finding.fix.lines().map(|line| with_flags(line, &flags));
             finding.fix = Vec::from_iter(lines).join("\n");
+        }
+        if let Some(url) = &self.archive {
+            findings.push(("archive", doctor::examine_archive(url).await));
+            findings.sort_by_key(|(_, finding)| finding.level);
         }
         let report = Report {
             findings,

@@ -3,11 +3,13 @@
 //! It uses only the client API and `/metrics`, so it works with a real etcd as well. [`cluster`] collects the state of the
 //! cluster, [`rules`] evaluate it, and [`explain()`] adds a part of it to the error of a failed command.
 
+mod archive;
 mod cluster;
 mod explain;
 mod load;
 mod rules;
 
+pub(crate) use archive::examine_archive;
 pub use cluster::{Cluster, peer_objection};
 pub(crate) use cluster::{Node, logged_in, probe};
 pub(crate) use explain::explain;
