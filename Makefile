@@ -57,7 +57,7 @@ test: ## Run the short tests of all crates
 test-compat: ## Compare with etcd: SUITE=transcripts|go-client|clients|kubernetes|migration [PROXY=1]
 	@tests/run compat $(SUITE)
 
-test-long: ## Run a long test: SUITE=sim|chaos|join|crash|bit-flips|growth|quota|soak|fuzz|memory|injected-bugs|upgrade|threads|arm
+test-long: ## Run a long test: SUITE=sim|chaos|join|crash|bit-flips|growth|quota|soak|fuzz|memory|archive|injected-bugs|upgrade|threads|arm
 	@tests/run long $(SUITE)
 
 test-console: ## Test the web console in Chromium
@@ -66,7 +66,7 @@ test-console: ## Test the web console in Chromium
 test-packaging: ## Test what is shipped: SUITE=image|dist|chart|monitoring
 	@tests/run packaging $(SUITE)
 
-bench: ## Measure performance: SUITE=scenarios|growth|stalls|fairness|proxy|guards|report [ETCD=path]
+bench: ## Measure performance: SUITE=scenarios|growth|stalls|fairness|archive|proxy|guards|report [ETCD=path]
 	@tests/run bench $(SUITE)
 
 ci: ## Run everything that must pass before a change is merged

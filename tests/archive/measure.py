@@ -1,0 +1,93 @@
+"""Measures what archiving costs, what a disaster loses, and how fast a restore replays. Exits with 1 if a goal is missed."""
+
+import json
+import os
+import re
+import statistics
+import sys
+import time
+from pathlib import Path
+
+from stage import KV, TIMEOUT, Stage, until
+
+MEGABYTES = int(os.environ.get("MEGABYTES", 1024))
+CHANGES = int(os.environ.get("CHANGES", 1_000_000))
+SECONDS = int(os.environ.get("DURATION", 30))
+INTERVAL = 10
+# The loaded keys are not overwritten, so the data keeps its size.
+PUTS = ["bench", "put", "--prefix=load/", "--key-space-size=100000", "--conns=4", "--clients=64"]
+STEADY = [*PUTS, "--rate=2000", "--val-size=256"]
+
+
+def peak_mib(process):
+    return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text())[1]) / 1024
+
+
+def p99_ms(stage, runs=3):
+    """Returns the median of several runs."""
+    reports = [stage.kv(*STEADY, f"--duration={SECONDS}s", "--write-out=json", stage.endpoints) for _ in range(runs)]
+    return statistics.median(json.loads(report)["latency_ms"]["p99"] for report in reports)
+
+
+def costs(stage):
+    stage.start_cluster(3, flags=[f"--quota-backend-bytes={8 << 30}"])
+    for batch in range(MEGABYTES * 8):
+        puts = [{"request_put": {"key": b"data/%d/%d" % (batch, number), "value": os.urandom(1024)}} for number in range(128)]
+        until(lambda: stage.call("kv/txn", success=puts))
+    alone = p99_ms(stage)
+    load = stage.launch([KV, *STEADY, "--duration=1h", stage.endpoints], "load")
+    archiver = stage.start_archiver(f"--interval={INTERVAL}s")
+    until(lambda: "begins with" in stage.log(), 10 * TIMEOUT)
+    yield "memory until the base is stored, MiB", peak_mib(archiver), "<", 256
+    until(lambda: "has passed" in stage.log(), 10 * TIMEOUT)
+    load.kill()
+    archived = p99_ms(stage)
+    print(f"put p99: {alone:.2f} ms alone, {archived:.2f} ms with the archiver")
+    yield "rise of put p99, %", 100 * (archived / alone - 1), "<", 20
+    yield "memory with the test restore, MiB", peak_mib(archiver), "<", 256
+
+    # The archiver dies too, shortly before it would store the next segment.
+    stage.launch([KV, *STEADY, "--duration=1h", stage.endpoints], "load")
+    start = stage.revision()
+    until(lambda: stage.chains()[-1]["to"]["revision"] > start)
+    end = time.monotonic() + INTERVAL - 1
+    until(lambda: time.monotonic() > end)
+    newest = stage.revision()
+    for process in [archiver, *(member.process for member in stage.members)]:
+        process.kill()
+    killed, start = time.time(), time.monotonic()
+    restored = stage.restore()[1]
+    print(f"restore of {MEGABYTES} MiB: {time.monotonic() - start:.1f} s, up to revision {restored} of {newest}")
+    last = max((chain["to"] for chain in stage.chains()), key=lambda end: end["revision"])
+    assert last["revision"] == restored
+    yield "writes lost with all members, s", killed - last["time_ms"] / 1000, "<", INTERVAL + 2
+
+
+def replay(stage):
+    """Each change is a revision of its own, which is the slowest case. The time is that of the whole command."""
+    stage.start_cluster()
+    archiver = stage.start_archiver("--base-pause=1h")
+    stage.wait_for_archive()
+    stage.kv(*PUTS, f"--total={CHANGES}", "--val-size=100", stage.endpoints)
+    stage.wait_for_archive()
+    archiver.kill()
+    start = time.monotonic()
+    changes = stage.restore()[1] - 1
+    yield "replayed changes per second", changes / (time.monotonic() - start), ">", 200_000
+
+
+def main():
+    missed = False
+    for scenario in [replay, costs]:
+        stage = Stage(os.environ.get("KV_MINIO"))
+        try:
+            for name, value, relation, goal in scenario(stage):
+                is_met = value < goal if relation == "<" else value > goal
+                missed |= not is_met
+                print(f"{name}: {value:.1f} (goal {relation} {goal}){'' if is_met else ' MISSED'}", flush=True)
+        finally:
+            stage.close()
+    sys.exit(missed)
+
+
+main()
