@@ -70,3 +70,34 @@ groups:
         annotations:
           summary: "Certificate {{ $labels.file }} of {{ $labels.instance }} expires in {{ $value | humanize }} days"
           description: "Replace the file. No restart is needed: docs/guides/certificates.md"
+
+      - alert: ArchiveLags
+        expr: kv_archive_lag_seconds > 300  # only exists with kv archive run
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The archive of {{ $labels.instance }} lacks the writes of the last {{ $value | humanizeDuration }}"
+          description: "Read the archiver's log: it cannot reach the cluster or the store. docs/guides/backup.md"
+
+      - alert: ArchiverGone
+        expr: present_over_time(kv_archive_lag_seconds[1d]) and on() absent(kv_archive_lag_seconds)  # only exists with kv archive run
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The archiver {{ $labels.instance }} has stopped, and no other one runs"
+          description: "Start kv archive run. Until then, new writes have no backup."
+
+      - alert: ArchiveUntested
+        expr: time() - kv_archive_last_verified_timestamp_seconds > 26 * 3600  # only exists with kv archive run
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "No test restore of {{ $labels.instance }} has passed for a day"
+          description: "Run kv archive status, and read the archiver's log. Its TMPDIR may be full."
+
+      - alert: ArchiveTestFailed
+        expr: kv_archive_damaged_chains > 0  # only exists with kv archive run
+        labels: {severity: critical}
+        annotations:
+          summary: "A part of the archive of {{ $labels.instance }} cannot be restored"
+          description: "kv archive status names the chain and the object. docs/guides/backup.md"

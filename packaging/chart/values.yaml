@@ -30,3 +30,23 @@ tls:
 # priority: prefix:/registry/leases/=high,prefix:/registry/masterleases/=high,prefix:/registry/events/=low
 config:
   auto-compaction-retention: "1"
+
+# A continuous backup by `kv archive run`. See docs/guides/backup.md.
+archive:
+  # s3://bucket/path. If empty, no archiver runs.
+  url: ""
+  # The name of a Secret with variables, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION.
+  environment: ""
+  # A service account for workload identity, instead of access keys.
+  serviceAccount: ""
+  # The image trusts no authority, so HTTPS needs the name of a ConfigMap with ca.crt. For a public service:
+  # kubectl create configmap s3-trust --from-file=ca.crt=/etc/ssl/certs/ca-certificates.crt
+  trust: ""
+  # The name of a Secret with the file archive.key, from `openssl rand -hex 32`. If empty, the archive is not encrypted.
+  key: ""
+  # Needed with tls.clients: the name of a Secret with tls.crt, tls.key and ca.crt for the user root.
+  certificate: ""
+  interval: 10s
+  keep: 7d
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}

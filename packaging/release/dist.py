@@ -26,6 +26,7 @@ INSTALLER = Path("packaging/install.sh")
 DOCUMENTS = [
     "README.md", "CHANGELOG.md", "LICENSE", "docs", ":!docs/performance/raw",
     "packaging/chart", ":(glob)packaging/*.yaml", "packaging/grafana.json", "packaging/kv.service",
+    "packaging/kv-archive.service",
 ]
 
 

@@ -50,7 +50,7 @@ getent passwd kv >/dev/null ||
     useradd --system --gid kv --home-dir /var/lib/kv --no-create-home --shell /usr/sbin/nologin kv
 """
 RELOAD = "if [ -d /run/systemd/system ]; then systemctl daemon-reload || true; fi\n"
-STOP = "if [ -d /run/systemd/system ]; then systemctl disable --now kv.service || true; fi\n"
+STOP = "if [ -d /run/systemd/system ]; then systemctl disable --now kv-archive.service kv.service || true; fi\n"
 
 CONTROL = """\
 Package: kv
@@ -123,6 +123,7 @@ def stage(root, binary, documents):
     write(page.with_name("kv.1.gz"), gzip.compress(page.read_bytes(), mtime=0))
     page.unlink()
     write(root / "usr/lib/systemd/system/kv.service", Path("packaging/kv.service").read_bytes())
+    write(root / "usr/lib/systemd/system/kv-archive.service", Path("packaging/kv-archive.service").read_bytes())
     write(root / CONFIG[1:], Path(__file__).with_name("kv.yaml").read_bytes())
     for name, content in documents.items():
         write(root / "usr/share/doc/kv" / name, content)

@@ -44,6 +44,7 @@ CASES = [
     {},
     {"replicas": 4, "state": "existing", "storage": {"class": "fast"}, "config": {"quota-backend-bytes": 8589934592}},
     {"replicas": 7, "tls": {"clusterKey": "own-key", "clients": "for-clients"}, "resources": {"limits": {"memory": "2Gi"}}},
+    {"archive": {"url": "s3://a/b"}},
 ]
 # Refused before anything is installed.
 WRONG = [{"replicas": 2}, {"replicas": 8}, {"replica": 3}, {"config": {"--data-dir": "data"}}]
