@@ -243,3 +243,28 @@ async fn replacements_at_new_addresses_lose_no_write() {
     assert!(returned.log().contains("permanently removed"));
     assert_members(&servers).await;
 }
+
+#[tokio::test]
+async fn replaced_founder_is_told_to_join() {
+    let dir = TempDir::new("join-founder");
+    let mut founder = Server::prepare_member(dir.path(), 0, &[]);
+    founder.add_flag(format!("--initial-cluster=m0={}", founder.peer_url()));
+    founder.restart();
+    let mut servers = vec![founder];
+    for number in 1..3 {
+        let mut joiner = Server::prepare_member(dir.path(), number, &[]);
+        set_join(&mut joiner, &peer_urls(&servers));
+        joiner.restart();
+        servers.push(joiner);
+        until_voter(&servers, &servers[number]).await;
+    }
+    let mut founder = servers.remove(0);
+    founder.kill();
+    let mut new = Server::prepare_member(dir.path(), 3, &[]);
+    new.add_flag("--name=m0".into());
+    set_join(&mut new, &peer_urls(&servers));
+    new.restart();
+    founder.spawn();
+    founder.wait_exit(TIMEOUT);
+    assert!(founder.log().contains("add --join"), "{}", founder.log());
+}

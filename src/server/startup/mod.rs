@@ -457,6 +457,12 @@ async fn wait_for_signal_or_removal(
                 "the member has been permanently removed from the cluster"
             );
             warn!("data-dir used by this member must be removed");
+            if member.config.join.is_empty() && join::others(&member.config).is_empty() {
+                warn!(
+                    "before you start this member again, add --join with the addresses of the other members: without \
+                     data and without that flag, it founds a second, empty cluster"
+                );
+            }
             ShutdownCause::Removed
         }
     }
