@@ -55,7 +55,11 @@ impl Node {
         }
         let former = self.predecessor(&cluster, join)?;
         // A known address is one that the operator has chosen, and the joiner proves that no other process runs there.
-        let is_known_address = former.is_some_and(|former| shares_address(former, join));
+        // Only one of its URLs has to answer, so all must be known.
+        let is_known_address = former.is_some_and(|former| {
+            let mut urls = join.peer_urls.iter();
+            urls.all(|url| former.peer_ur_ls.contains(url))
+        });
         if !is_known_address {
             self.check_peer_port()?;
         }

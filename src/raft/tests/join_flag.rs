@@ -367,3 +367,18 @@ async fn only_a_silent_joiner_is_removed_by_a_timer() {
     joiner.join().await;
     assert_eq!(members(&a), "@4 a@1 b@2 c@3 e@5");
 }
+
+#[tokio::test(start_paused = true)]
+async fn one_known_url_does_not_make_an_address_known() {
+    let net = simulated();
+    let mut founder = Host::new(&net, "a", "1");
+    founder.options.rules.verifies_clients = true;
+    let a = founder.found().await;
+    add(&a, "http://2:1").await;
+    let mut host = Host::new(&net, "b", "9");
+    host.options.initial.advertise_peer_urls =
+        Url::parse_list("http://2:1,http://9:1").expect("URLs");
+    let error = host.rejection().await;
+    assert!(error.contains("anyone could copy the data"), "{error}");
+    assert_eq!(members(&a), "@2 a@1");
+}
