@@ -79,7 +79,7 @@ impl Node {
         let joiner = Peer {
             peer_urls: join.peer_urls.clone(),
             name: join.name.clone(),
-            joins: true,
+            joins: former.is_none_or(|former| !former.is_learner),
         };
         nodes.insert(id, joiner);
         let appended = self.append_members(log_id, voters, nodes).await;

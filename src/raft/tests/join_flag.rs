@@ -382,3 +382,26 @@ async fn one_known_url_does_not_make_an_address_known() {
     assert!(error.contains("anyone could copy the data"), "{error}");
     assert_eq!(members(&a), "@2 a@1");
 }
+
+#[tokio::test(start_paused = true)]
+async fn replacement_of_a_learner_stays_a_learner() {
+    let net = simulated();
+    let a = Host::new(&net, "a", "1").found().await;
+    let request = MemberAddRequest {
+        peer_ur_ls: vec!["http://2:1".into()],
+        is_learner: true,
+    };
+    let change = MemberChange {
+        change: Some(Change::Add(request)),
+        new_id: 77,
+        skip_strict_check: true,
+    };
+    a.lead_change(&change).await.expect("an addition");
+    let host = Host::new(&net, "b", "2");
+    let b = host
+        .start(host.ask().await.expect("the member is admitted"))
+        .await;
+    inject_delay_async(10 * SECOND).await;
+    assert!(!a.has_vote(id(&b)));
+    assert!(a.cluster().member(id(&b)).expect("a member").is_learner);
+}
