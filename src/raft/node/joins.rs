@@ -132,7 +132,10 @@ impl Node {
         let at_address = cluster.members().find(|old| shares_address(old, join));
         // etcd allows several members with one name.
         let named = cluster.members().filter(|old| old.name == join.name);
-        match at_address.or(named.max_by_key(|old| self.responds(old.id))) {
+        let named = named.max_by_key(|old| self.responds(old.id));
+        let is_reserved = at_address.is_some_and(|old| old.name.is_empty());
+        let running = named.filter(|old| is_reserved && self.responds(old.id));
+        match running.or(at_address).or(named) {
             Some(old) if !old.name.is_empty() && old.name != join.name => {
                 Err(Obstacle::Rejected(format!(
                     "the address {} is in use by member {:?}; advertise another one, or take that name to replace it",

@@ -405,3 +405,13 @@ async fn replacement_of_a_learner_stays_a_learner() {
     assert!(!a.has_vote(id(&b)));
     assert!(a.cluster().member(id(&b)).expect("a member").is_learner);
 }
+
+#[tokio::test(start_paused = true)]
+async fn name_in_use_is_rejected_at_an_added_address() {
+    let net = simulated();
+    let a = Host::new(&net, "a", "1").found().await;
+    add(&a, "http://2:1").await;
+    let error = Host::new(&net, "a", "2").rejection().await;
+    assert!(error.contains("the name \"a\" is in use"), "{error}");
+    assert_eq!(members(&a), "@2 a@1");
+}
