@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use kv_base::text::go;
 
 use super::former::FORMER;
-use super::{FLAGS, FlagValues, FoundFlag};
+use super::{FLAGS, Flag, FlagValues, FoundFlag};
 
 /// Returns the name of a flag's environment variable.
 fn variable(flag: &str) -> String {
@@ -28,9 +28,14 @@ pub(crate) enum Conflict {
     Invalid(String),
 }
 
+/// Returns the flags that have a variable. `--host` has none, because scripts set `ETCD_HOST` for clients.
+fn with_variables() -> impl Iterator<Item = &'static Flag> {
+    FLAGS.iter().filter(|flag| flag.name != "host")
+}
+
 /// Returns true if `name` is the variable of a flag that is on the command line.
 pub(crate) fn is_shadowed(typed: &FlagValues, name: &str) -> bool {
-    let mut given = FLAGS.iter().filter(|flag| typed.is_explicit(flag.name));
+    let mut given = with_variables().filter(|flag| typed.is_explicit(flag.name));
     given.any(|flag| variable(flag.name) == name)
 }
 
@@ -41,7 +46,7 @@ pub(crate) fn read_environment(
 ) -> Result<Vec<Note>, Conflict> {
     let mut notes = Vec::new();
     let mut known = BTreeSet::new();
-    let current = FLAGS.iter().map(|flag| (flag.name, FoundFlag::Flag(flag)));
+    let current = with_variables().map(|flag| (flag.name, FoundFlag::Flag(flag)));
     let former = FORMER
         .iter()
         .map(|former| (former.name, FoundFlag::Former(former)));
@@ -130,5 +135,13 @@ mod tests {
         );
         let message = r#"invalid value "abc" for ETCD_HEARTBEAT_INTERVAL: parse error"#;
         assert_eq!(bad, Err(Conflict::Invalid(message.into())));
+    }
+
+    #[test]
+    fn etcd_host_is_ignored() {
+        let mut typed = run("");
+        let notes = read_environment(&mut typed, &[("ETCD_HOST".into(), "etcd:2379".into())]);
+        assert_eq!(notes, Ok(vec![Note::Unknown("ETCD_HOST=etcd:2379".into())]));
+        assert!(typed.list("host").is_empty());
     }
 }
