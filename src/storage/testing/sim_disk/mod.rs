@@ -204,7 +204,8 @@ impl SimDisk {
         let mut state = self.state.lock();
         let number = state.operations;
         state.operations += 1;
-        let cuts_power = state.powered && state.cut_at == Some(number);
+        // An operation that fails early, such as the removal of a missing file, leaves the cut to the next one.
+        let cuts_power = state.powered && state.cut_at.is_some_and(|at| at <= number);
         let failure = state.failures.remove(&number);
         Operation {
             state,
