@@ -92,8 +92,8 @@ impl<'a> Replayer<'a> {
         })
     }
 
-    /// Applies the revisions up to `point`, or up to the end of the chain.
-    pub(super) async fn advance(&mut self, point: Point) -> Result<()> {
+    /// Applies the revisions up to `point`. Returns false if the chain ends before it.
+    pub(super) async fn advance(&mut self, point: Point) -> Result<bool> {
         let (bucket, chain) = (&self.archive.bucket, self.chain);
         let segments = &chain.segments[self.read..];
         let bar = progress::count(Voice::Own, "replaying", segments.len() as u64, "segments");
@@ -103,9 +103,12 @@ impl<'a> Replayer<'a> {
             .buffered(DOWNLOADS);
         while let Some(end) = self.with(move |state| state.apply(point)).await?
             && end.compare(point).is_lt()
-            && let Some((name, object)) = downloads.next().await
         {
-            self.intact = end;
+            self.intact = self.intact.extend(end);
+            let Some((name, object)) = downloads.next().await else {
+                bar.finish_and_clear();
+                return Ok(false);
+            };
             let (path, object) = (name.path(&chain.id), object?);
             self.with(move |state| state.read(name, path, &object))
                 .await?;
@@ -113,7 +116,7 @@ impl<'a> Replayer<'a> {
             bar.inc(1);
         }
         bar.finish_and_clear();
-        Ok(())
+        Ok(true)
     }
 
     /// Writes a snapshot of the current keys to a temporary file. Returns the file, the moment and the number of keys.
@@ -205,7 +208,8 @@ impl State {
             key,
             path,
             checksum: chain.checksum.clone(),
-            end: base,
+            // The base lacks the writes during its download. Only a segment shows that a time is complete.
+            end: Moment { time_ms: 0, ..base },
             pending: VecDeque::new(),
             applied: base,
         })

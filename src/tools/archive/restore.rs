@@ -93,7 +93,11 @@ pub(super) async fn restore(
     let loaded = Replayer::load(archive, chain, Scratch::inside(dir)?).await;
     let mut replayer = loaded.map_err(|error| explain(error, None))?;
     let advanced = replayer.advance(point).await;
-    advanced.map_err(|error| explain(error, Some(replayer.intact)))?;
+    let intact = Some(replayer.intact);
+    if !advanced.map_err(|error| explain(error, intact))? {
+        let reason = format!("the segments of {} end before that point", chain.id);
+        return Err(explain(Error::Damaged(reason), intact));
+    }
     let (temporary, moment, keys) = replayer.save(request.is_for_etcd).await?;
     fs::rename(temporary, file)?;
     File::open(dir)?.sync_all()?;
@@ -155,7 +159,8 @@ fn nearest(catalog: &Catalog, used: &Chain, intact: Option<Moment>, point: Point
     let (earlier, later): (Vec<_>, Vec<_>) =
         periods.partition(|(_, start, _)| start.compare(point).is_le());
     let before = earlier.into_iter().map(|(id, _, end)| (end, id)).max();
-    if let Some((_, id)) = before.filter(|(end, _)| end.compare(point).is_ge()) {
+    if let Some((_, id)) = before.filter(|(end, id)| **id != used.id && end.compare(point).is_ge())
+    {
         return format!("\nAnother chain has that point:  --chain={id}");
     }
     let after = later.into_iter().map(|(id, start, _)| (start, id)).min();

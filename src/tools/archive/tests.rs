@@ -108,6 +108,8 @@ struct Fixture {
     model: Model,
     forks: u32,
     is_etcd: bool,
+    /// How long the download of a base takes.
+    download_ms: i64,
 }
 
 impl Fixture {
@@ -121,6 +123,7 @@ impl Fixture {
             model: Model::new(1),
             forks: 0,
             is_etcd: false,
+            download_ms: 0,
         }
     }
 
@@ -137,7 +140,7 @@ impl Fixture {
         };
         let (snapshot, bucket) = (self.dir.join("snapshot"), &self.archive.bucket);
         self.model.save(base, self.is_etcd, &snapshot);
-        let packed = Base::pack(plan, &snapshot, time_ms(base)).unwrap();
+        let packed = Base::pack(plan, &snapshot, time_ms(base) + self.download_ms).unwrap();
         let mut writer = packed.upload(bucket).await.unwrap();
         // The watch begins before the snapshot.
         for entries in self
@@ -416,6 +419,21 @@ async fn retention_needs_a_later_tested_chain_of_the_same_history() {
     verify::delete(&fixture.archive.bucket, &old).await.unwrap();
     assert!(!fixture.dir.join("archive").join(old).exists());
     assert_eq!(fixture.catalog().await.chains.len(), 2);
+}
+
+#[tokio::test]
+async fn start_time_includes_the_writes_during_the_download() {
+    let fixture = Fixture {
+        download_ms: 3000,
+        ..Fixture::new(None)
+    };
+    fixture.chain(10, 22).await;
+    assert_eq!(fixture.restore(at(time_ms(13))).await, Ok(13));
+    fixture.chain(30, 31).await;
+    assert_has(
+        &fixture.restore(at(time_ms(33))).await.unwrap_err(),
+        &["end before", "--to=31"],
+    );
 }
 
 #[tokio::test]

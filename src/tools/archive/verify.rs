@@ -77,7 +77,7 @@ async fn test(archive: &Archive, chain: &Chain, next: Option<&Chain>) -> Result<
             .compare(&Replayer::load(archive, next, Scratch::new()?).await?)
             .await?;
     }
-    replayer.advance(Point::Revision(i64::MAX)).await
+    replayer.advance(Point::Revision(i64::MAX)).await.map(drop)
 }
 
 /// Returns the chains that have changed since their last test, or that can now be compared.
