@@ -437,6 +437,18 @@ async fn start_time_includes_the_writes_during_the_download() {
 }
 
 #[tokio::test]
+async fn damaged_base_does_not_fail_the_previous_chain() {
+    let fixture = Fixture::new(None);
+    let (good, bad) = (fixture.chain(1, 12).await, fixture.chain(10, 22).await);
+    fs::write(fixture.dir.join("archive").join(bad).join("base"), "x").unwrap();
+    assert_eq!(fixture.test_chains().await.len(), 1);
+    let catalog = fixture.catalog().await;
+    assert!(catalog.chains[0].has_passed());
+    assert_eq!(catalog.chains[0].test.as_ref().unwrap().compared_with, None);
+    verify::verify(&fixture.archive, Some(&good)).await.unwrap();
+}
+
+#[tokio::test]
 async fn encrypted_chain_needs_its_key() {
     let mut fixture = Fixture::new(Some(KEY));
     let id = fixture.chain(3, 10).await;

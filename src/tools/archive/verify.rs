@@ -39,13 +39,15 @@ pub(super) async fn verify(archive: &Archive, id: Option<&str>) -> Result<()> {
     let mut problems: Vec<String> = broken.map(|(_, reason)| reason.clone()).collect();
     for chain in catalog.select(id)? {
         let next = comparable(archive, &catalog, chain);
-        let compared = next.map(|next| format!(", and equal to the base of {}", next.id));
         match test(archive, chain, next).await {
-            Ok(()) => kv_cli::say(format_args!(
+            Ok(compared) => kv_cli::say(format_args!(
                 "{}: restorable up to revision {}{}",
                 chain.id,
                 chain.end.revision,
-                compared.unwrap_or_default()
+                compared.map_or_else(String::new, |next| format!(
+                    ", and equal to the base of {}",
+                    next.id
+                ))
             )),
             Err(error) => problems.push(error.to_string()),
         }
@@ -63,21 +65,28 @@ fn comparable<'a>(archive: &Archive, catalog: &'a Catalog, chain: &'a Chain) -> 
     readable.find(|next| chain.covers(Point::Revision(next.manifest.base.revision)))
 }
 
-/// Replays all of `chain`, and compares it with the base of `next` on the way.
-async fn test(archive: &Archive, chain: &Chain, next: Option<&Chain>) -> Result<()> {
+/// Replays all of `chain`, and compares it with the base of `next` on the way. Returns `next` if it was compared.
+async fn test<'a>(
+    archive: &Archive,
+    chain: &Chain,
+    mut next: Option<&'a Chain>,
+) -> Result<Option<&'a Chain>> {
     if let Some(damage) = &chain.damage {
         return Err(Error::Damaged(damage.clone()));
     }
     let mut replayer = Replayer::load(archive, chain, Scratch::new()?).await?;
-    if let Some(next) = next {
+    if let Some(other) = next {
         replayer
-            .advance(Point::Revision(next.manifest.base.revision))
+            .advance(Point::Revision(other.manifest.base.revision))
             .await?;
-        replayer
-            .compare(&Replayer::load(archive, next, Scratch::new()?).await?)
-            .await?;
+        match Replayer::load(archive, other, Scratch::new()?).await {
+            // The test of that chain reports the damage.
+            Err(Error::Damaged(_)) => next = None,
+            loaded => replayer.compare(&loaded?).await?,
+        }
     }
-    replayer.advance(Point::Revision(i64::MAX)).await.map(drop)
+    replayer.advance(Point::Revision(i64::MAX)).await?;
+    Ok(next)
 }
 
 /// Returns the chains that have changed since their last test, or that can now be compared.
@@ -106,15 +115,15 @@ pub(super) async fn test_and_record(
     chain: &Chain,
 ) -> Result<Option<String>> {
     let next = comparable(archive, catalog, chain);
-    let error = match test(archive, chain, next).await {
-        Err(Error::Damaged(reason)) => Some(reason),
-        tested => tested.map(|()| None)?,
+    let (compared, error) = match test(archive, chain, next).await {
+        Err(Error::Damaged(reason)) => (next, Some(reason)),
+        tested => (tested?, None),
     };
     let result = Test {
         time_ms: now_ms(),
         segments: chain.segments.len(),
         revision: chain.end.revision,
-        compared_with: next.map(|next| next.id.clone()),
+        compared_with: compared.map(|next| next.id.clone()),
         error,
     };
     let path = format!("{}/{TEST_PREFIX}{:013}.json", chain.id, result.time_ms);
