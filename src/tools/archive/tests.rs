@@ -449,6 +449,18 @@ async fn damaged_base_does_not_fail_the_previous_chain() {
 }
 
 #[tokio::test]
+async fn old_test_permits_no_deletion() {
+    let fixture = Fixture::new(None);
+    fixture.chain(1, 12).await;
+    fixture.chain(15, 20).await;
+    fixture.test_chains().await;
+    let mut catalog = fixture.catalog().await;
+    assert_eq!(verify::expired(&catalog, DAY).len(), 1);
+    catalog.chains[1].test.as_mut().unwrap().time_ms = time_ms(20);
+    assert!(verify::expired(&catalog, DAY).is_empty());
+}
+
+#[tokio::test]
 async fn encrypted_chain_needs_its_key() {
     let mut fixture = Fixture::new(Some(KEY));
     let id = fixture.chain(3, 10).await;

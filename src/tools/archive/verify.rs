@@ -12,6 +12,9 @@ use super::replay::Replayer;
 use super::scratch::Scratch;
 use super::{Archive, DAY, Error, Location, Result, age, now_ms};
 
+/// An older test permits no deletion, because the chain may have been damaged since.
+const TEST_VALIDITY: Duration = Duration::from_secs(60 * 60);
+
 /// Download and replay each chain, and compare it with the next snapshot
 ///
 /// Changes nothing. Uses TMPDIR, which needs space for four times the database.
@@ -135,11 +138,15 @@ pub(super) async fn test_and_record(
 }
 
 /// Returns the folders that may be deleted. A chain must have ended more than `keep` ago, and a later chain of its
-/// history must have passed its test.
+/// history must have just passed its test.
 pub(super) fn expired(catalog: &Catalog, keep: Duration) -> Vec<&str> {
+    let is_recent = |test: &Test| age(test.time_ms) < TEST_VALIDITY;
     let is_expired = |chain: &&Chain| {
-        let replaces =
-            |later: &Chain| later.has_passed() && later.end.revision >= chain.end.revision;
+        let replaces = |later: &Chain| {
+            later.has_passed()
+                && later.test.as_ref().is_some_and(is_recent)
+                && later.end.revision >= chain.end.revision
+        };
         age(chain.end.time_ms) > keep && catalog.after(chain).any(replaces)
     };
     let chains = catalog
