@@ -172,10 +172,15 @@ impl Chain {
 
     /// Returns what is known to be wrong with this chain.
     pub(super) fn problem(&self) -> Option<String> {
-        let error = self.test.as_ref().and_then(|test| test.error.as_ref());
-        let failed =
-            error.map(|error| format!("the test restore of {} has failed: {error}", self.id));
-        self.damage.clone().or(failed)
+        self.damage.clone().or_else(|| self.failed_test())
+    }
+
+    pub(super) fn failed_test(&self) -> Option<String> {
+        let error = self.test.as_ref()?.error.as_ref()?;
+        Some(format!(
+            "the test restore of {} has failed: {error}",
+            self.id
+        ))
     }
 
     pub(super) fn has_passed(&self) -> bool {

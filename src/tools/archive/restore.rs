@@ -126,6 +126,13 @@ fn choose<'a>(catalog: &'a Catalog, request: &Request<'_>) -> Result<(&'a Chain,
         .expect("a chain is selected");
     let point = request.to.unwrap_or(Point::Revision(newest.newest));
     if let Some(chain) = chains.iter().rfind(|chain| chain.covers(point)) {
+        if let (Some(reason), None) = (chain.failed_test(), request.chain) {
+            return Err(Error::Failed(format!(
+                "{reason}; to use it anyway, pass --chain={}{}",
+                chain.id,
+                nearest(catalog, chain, None, point)
+            )));
+        }
         return Ok((chain, point));
     }
     let before = chains

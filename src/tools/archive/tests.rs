@@ -384,7 +384,7 @@ async fn revisions_before_a_damaged_segment_are_restorable() {
 async fn chain_that_differs_from_the_next_base_fails_its_test_and_the_status() {
     let mut fixture = Fixture::new(None);
     fixture.chain(1, 12).await;
-    fixture.chain(10, 22).await;
+    let second = fixture.chain(10, 22).await;
     assert!(fixture.test_chains().await.is_empty());
     let catalog = fixture.catalog().await;
     assert!(verify::untested(&fixture.archive, &catalog).is_empty());
@@ -400,6 +400,16 @@ async fn chain_that_differs_from_the_next_base_fails_its_test_and_the_status() {
         &status::problems(&fixture.catalog().await, Duration::MAX)[0],
         &["has failed"],
     );
+    fixture.model = Model::new(1);
+    assert_has(
+        &fixture.restore(to(15)).await.unwrap_err(),
+        &["has failed", &format!("--chain={second}")],
+    );
+    let request = Request {
+        chain: Some(&second),
+        ..to(15)
+    };
+    assert_eq!(fixture.restore(request).await, Ok(15));
 }
 
 #[tokio::test]
