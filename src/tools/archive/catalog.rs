@@ -79,6 +79,12 @@ pub(super) struct Manifest {
     pub(super) key_id: Option<String>,
 }
 
+/// Returns the name under which a base is encrypted. The key thereby authenticates the manifest too.
+pub(super) fn base_label(id: &str, cluster_id: u64, history: History, base: Moment) -> String {
+    let Moment { revision, time_ms } = base;
+    format!("{id}/{BASE} ({cluster_id:x}, {history}, {revision}, {time_ms})")
+}
+
 /// The result of a test restore.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Test {

@@ -26,7 +26,7 @@ use kv_state::mvcc::record::Record;
 use kv_storage::tables::Tables;
 use parking_lot::Mutex;
 
-use super::catalog::{BASE, Chain, Moment};
+use super::catalog::{self, BASE, Chain, Moment};
 use super::codec::{self, Key};
 use super::scratch::Scratch;
 use super::segment::{self, Entry};
@@ -177,9 +177,10 @@ impl State {
         }
         let snapshot = packed.with_file_name("snapshot");
         let mut out = BufWriter::new(File::create(&snapshot)?);
+        let manifest = &chain.manifest;
         codec::unpack(
             key.as_ref(),
-            &path,
+            &catalog::base_label(&chain.id, manifest.cluster_id, manifest.history, base),
             BufReader::new(File::open(packed)?),
             &mut out,
         )?;

@@ -471,6 +471,21 @@ async fn old_test_permits_no_deletion() {
 }
 
 #[tokio::test]
+async fn forged_manifest_is_detected() {
+    let fixture = Fixture::new(Some(KEY));
+    let path = format!("{}/chain.json", fixture.chain(1, 1).await);
+    let mut manifest = fixture.catalog().await.chains[0].manifest.clone();
+    manifest.base.time_ms = time_ms(30);
+    let forged = catalog::to_json(&path, &manifest);
+    fixture.archive.bucket.put(&path, forged).await.unwrap();
+    assert!(verify::verify(&fixture.archive, None).await.is_err());
+    assert_has(
+        &fixture.restore(to(1)).await.unwrap_err(),
+        &["cannot be decrypted"],
+    );
+}
+
+#[tokio::test]
 async fn encrypted_chain_needs_its_key() {
     let mut fixture = Fixture::new(Some(KEY));
     let id = fixture.chain(3, 10).await;

@@ -54,7 +54,11 @@ impl Base {
         let file = snapshot.with_extension("packed");
         let mut out = BufWriter::new(File::create(&file)?);
         let bar = progress::bytes(Voice::Own, "compressing", status.size);
-        let name = format!("{}/{BASE}", plan.id);
+        let base = Moment {
+            revision: status.revision,
+            time_ms,
+        };
+        let name = catalog::base_label(&plan.id, plan.cluster_id, plan.history, base);
         codec::pack(
             plan.key.as_ref(),
             &name,
@@ -67,10 +71,7 @@ impl Base {
         let manifest = Manifest {
             cluster_id: plan.cluster_id,
             history: plan.history,
-            base: Moment {
-                revision: status.revision,
-                time_ms,
-            },
+            base,
             sha256: codec::sha256(File::open(&file)?)?,
             key_id: plan.key.as_ref().map(Key::id),
         };
