@@ -220,11 +220,11 @@ impl Catalog {
             catalog.started_ms = catalog
                 .started_ms
                 .max(find(STARTED).map(|object| object.modified_ms));
-            // The manifest is written before the segments. Retention deletes it first, and then the base.
+            // The manifest is written before the segments. Retention deletes `started`, and then the manifest.
             let has_segments = objects
                 .iter()
                 .any(|object| segment::Name::parse(&object.name).is_some());
-            if find(MANIFEST).is_none() && (find(BASE).is_none() || !has_segments) {
+            if find(MANIFEST).is_none() && (find(STARTED).is_none() || !has_segments) {
                 let changed_ms = objects.iter().map(|object| object.modified_ms).max();
                 catalog
                     .remnants

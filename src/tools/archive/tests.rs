@@ -139,6 +139,8 @@ impl Fixture {
             key: self.archive.keys.newest(),
         };
         let (snapshot, bucket) = (self.dir.join("snapshot"), &self.archive.bucket);
+        let started = format!("{}/{}", plan.id, catalog::STARTED);
+        bucket.put(&started, bytes::Bytes::new()).await.unwrap();
         self.model.save(base, self.is_etcd, &snapshot);
         let packed = Base::pack(plan, &snapshot, time_ms(base) + self.download_ms).unwrap();
         let mut writer = packed.upload(bucket).await.unwrap();
@@ -212,6 +214,7 @@ impl Fixture {
     fn files(&self, chain: &str) -> Vec<PathBuf> {
         let entries = fs::read_dir(self.dir.join("archive").join(chain)).unwrap();
         let mut files: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
+        files.retain(|file| !file.ends_with(catalog::STARTED));
         files.sort();
         files
     }
@@ -483,6 +486,18 @@ async fn forged_manifest_is_detected() {
         &fixture.restore(to(1)).await.unwrap_err(),
         &["cannot be decrypted"],
     );
+}
+
+#[tokio::test]
+async fn interrupted_deletion_is_no_damage() {
+    let fixture = Fixture::new(None);
+    let old = fixture.chain(1, 12).await;
+    fixture.chain(10, 22).await;
+    for name in [catalog::STARTED, catalog::MANIFEST, catalog::BASE] {
+        fs::remove_file(fixture.dir.join("archive").join(&old).join(name)).unwrap();
+        assert!(status::problems(&fixture.catalog().await, Duration::MAX).is_empty());
+        assert_eq!(fixture.restore(Request::default()).await, Ok(22));
+    }
 }
 
 #[tokio::test]

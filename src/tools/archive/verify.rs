@@ -7,7 +7,7 @@ use kv_cli::failure::Failure;
 use kv_client::history::Point;
 
 use super::bucket::Bucket;
-use super::catalog::{self, BASE, Catalog, Chain, MANIFEST, TEST_PREFIX, Test};
+use super::catalog::{self, Catalog, Chain, MANIFEST, STARTED, TEST_PREFIX, Test};
 use super::replay::Replayer;
 use super::scratch::Scratch;
 use super::{Archive, DAY, Error, Location, Result, age, now_ms};
@@ -164,5 +164,5 @@ pub(super) fn expired(catalog: &Catalog, keep: Duration) -> Vec<&str> {
 
 /// Deletes a chain. If that is interrupted, the rest is a remnant, and not a damaged chain.
 pub(super) async fn delete(bucket: &Bucket, id: &str) -> Result<()> {
-    bucket.delete(id, &[MANIFEST, BASE]).await
+    bucket.delete(id, &[STARTED, MANIFEST]).await
 }
