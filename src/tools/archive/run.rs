@@ -207,13 +207,23 @@ impl Archiver {
         };
         let write = async {
             let stored = stop.run_until_cancelled(self.store_base(plan, &side, first, &recording));
-            match stored.await.transpose()? {
-                Some((writer, base_bytes)) => {
-                    self.store_segments(writer, base_bytes, queue, right, stop)
-                        .await
-                }
-                None => Ok(()),
+            let Some((writer, base_bytes)) = stored.await.transpose()? else {
+                return Ok(());
+            };
+            // If the reader has already ended, the previous chain must continue.
+            let previous = if queue.is_closed() {
+                None
+            } else {
+                self.current
+                    .replace(Some((writer.id.clone(), stop.clone())))
+            };
+            match previous {
+                // The tests begin when the previous chain has ended.
+                Some((_, previous)) if !previous.is_cancelled() => previous.cancel(),
+                _ => self.has_untested.notify_one(),
             }
+            self.store_segments(writer, base_bytes, queue, right, stop)
+                .await
         };
         tokio::try_join!(read, write).map(drop)
     }
@@ -309,14 +319,6 @@ impl Archiver {
             "The chain {} begins with {}.",
             writer.id, writer.end
         ));
-        match self
-            .current
-            .replace(Some((writer.id.clone(), recording.stop.clone())))
-        {
-            // The tests begin when the previous chain has ended.
-            Some((_, previous)) if !previous.is_cancelled() => previous.cancel(),
-            _ => self.has_untested.notify_one(),
-        }
         Ok((writer, base.bytes))
     }
 
