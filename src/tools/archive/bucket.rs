@@ -41,9 +41,9 @@ impl fmt::Display for Bucket {
 }
 
 impl Bucket {
-    /// Creates the directory of a new archive. Does nothing for S3.
+    /// Creates the directory of a new archive. Does nothing for a URL, even a mistyped one.
     pub(super) fn create(url: &str) -> Result<()> {
-        if url.contains("://") {
+        if url.contains("://") || url.starts_with("s3:") {
             return Ok(());
         }
         let created = DirBuilder::new().recursive(true).mode(0o700).create(url);

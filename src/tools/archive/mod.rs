@@ -131,11 +131,21 @@ struct Location {
 
 impl Location {
     fn open(&self) -> Result<Archive> {
+        let (keys, bucket) = (self.keys()?, Bucket::open(&self.url)?);
+        Ok(Archive { bucket, keys })
+    }
+
+    /// Also creates the directory, unless the key file is invalid.
+    fn create(&self) -> Result<Archive> {
+        let keys = self.keys()?;
+        Bucket::create(&self.url)?;
+        let bucket = Bucket::open(&self.url)?;
+        Ok(Archive { bucket, keys })
+    }
+
+    fn keys(&self) -> Result<Keys> {
         let keys = self.key_file.as_deref().map(Keys::read).transpose()?;
-        Ok(Archive {
-            bucket: Bucket::open(&self.url)?,
-            keys: keys.unwrap_or_default(),
-        })
+        Ok(keys.unwrap_or_default())
     }
 }
 

@@ -20,7 +20,6 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::bucket::Bucket;
 use super::catalog::{self, Catalog, Chain, History, STARTED};
 use super::feed::{self, Draft, Feed, Resumed};
 use super::metrics::Metrics;
@@ -91,9 +90,8 @@ impl Run {
         let metrics = Arc::new(Metrics::default());
         let urls = self.listen_metrics_urls.as_deref();
         let _listeners = urls.map(|urls| metrics.serve(urls)).transpose()?;
-        Bucket::create(&self.location.url)?;
         let archiver = Archiver {
-            archive: self.location.open()?,
+            archive: self.location.create()?,
             options: self,
             config,
             metrics,

@@ -546,6 +546,22 @@ fn encrypted_object_cannot_be_renamed_cut_or_reordered() {
 }
 
 #[test]
+fn invalid_location_creates_no_directory() {
+    let dir = Scratch::new().unwrap();
+    for (url, key_file) in [
+        ("s3:/bucket/path".to_string(), None),
+        (
+            dir.join("new").display().to_string(),
+            Some(dir.join("missing")),
+        ),
+    ] {
+        let location = Location { url, key_file };
+        assert!(location.create().is_err());
+        assert!(!Path::new(&location.url).exists());
+    }
+}
+
+#[test]
 fn only_abandoned_scratch_directories_are_removed() {
     let parent = Scratch::new().unwrap();
     let (used, abandoned) = (
