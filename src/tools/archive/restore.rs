@@ -106,17 +106,24 @@ pub(super) async fn restore(
 
 /// Returns the chain with the shortest way to the requested point, and that point.
 fn choose<'a>(catalog: &'a Catalog, request: &Request<'_>) -> Result<(&'a Chain, Point)> {
-    let chains = catalog.select(request.chain)?;
+    let with_periods = |reason: String| {
+        Error::Failed(
+            format!("{reason}\n{}", status::periods(catalog))
+                .trim_end()
+                .into(),
+        )
+    };
+    let chains = catalog
+        .select(request.chain)
+        .map_err(|error| with_periods(error.to_string()))?;
     if request.chain.is_none() {
         // The history and the period of a broken chain are unknown, so it may be the one that the user wants.
         let broken = catalog.broken.first().map(|(_, reason)| &reason[..]);
         let forked =
             "the archive has several histories, because the cluster was restored or replaced";
         if let Some(reason) = broken.or((catalog.histories().len() > 1).then_some(forked)) {
-            let periods = status::periods(catalog);
-            return Err(Error::Failed(format!(
-                "{reason}; choose a chain with --chain\n{}",
-                periods.trim_end()
+            return Err(with_periods(format!(
+                "{reason}; choose a chain with --chain"
             )));
         }
     }

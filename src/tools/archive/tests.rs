@@ -501,6 +501,21 @@ async fn interrupted_deletion_is_no_damage() {
 }
 
 #[tokio::test]
+async fn restore_of_a_broken_chain_names_the_others() {
+    let fixture = Fixture::new(None);
+    let (good, bad) = (fixture.chain(1, 12).await, fixture.chain(10, 22).await);
+    fs::remove_file(fixture.dir.join("archive").join(&bad).join("base")).unwrap();
+    let request = Request {
+        chain: Some(&bad),
+        ..Request::default()
+    };
+    assert_has(
+        &fixture.restore(request).await.unwrap_err(),
+        &["base is missing", &good],
+    );
+}
+
+#[tokio::test]
 async fn encrypted_chain_needs_its_key() {
     let mut fixture = Fixture::new(Some(KEY));
     let id = fixture.chain(3, 10).await;
