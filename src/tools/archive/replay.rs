@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{BufReader, BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ use parking_lot::Mutex;
 use super::catalog::{self, BASE, Chain, Moment};
 use super::codec::{self, Key};
 use super::scratch::Scratch;
-use super::segment::{self, Entry};
+use super::segment::{self, Entry, Segment};
 use super::{Archive, Error, Result};
 use crate::etcdutl::database::Database;
 
@@ -40,6 +41,7 @@ const DOWNLOADS: usize = 8;
 pub(super) struct Replayer<'a> {
     archive: &'a Archive,
     chain: &'a Chain,
+    key: Option<Key>,
     /// How many segments were read.
     read: usize,
     /// The chain is known to be restorable up to here.
@@ -52,7 +54,6 @@ pub(super) struct Replayer<'a> {
 struct State {
     replay: Replay,
     tables: Tables,
-    key: Option<Key>,
     /// The path, the checksum and the end of the last object that was read.
     path: String,
     checksum: String,
@@ -80,11 +81,12 @@ impl<'a> Replayer<'a> {
             .download(&name, chain.base_bytes, &packed, &bar)
             .await?;
         bar.finish_and_clear();
-        let owned = chain.clone();
-        let state = blocking(move || State::load(&owned, key, &packed)).await?;
+        let (owned, base_key) = (chain.clone(), key.clone());
+        let state = blocking(move || State::load(&owned, base_key, &packed)).await?;
         Ok(Replayer {
             archive,
             chain,
+            key,
             read: 0,
             intact: chain.manifest.base,
             state: Arc::new(Mutex::new(state)),
@@ -98,25 +100,35 @@ impl<'a> Replayer<'a> {
         let segments = &chain.segments[self.read..];
         let bar = progress::count(Voice::Own, "replaying", segments.len() as u64, "segments");
         let download = async |name: segment::Name| (name, bucket.get(&name.path(&chain.id)).await);
-        let mut downloads = stream::iter(segments.iter().copied())
+        let downloads = stream::iter(segments.iter().copied())
             .map(download)
             .buffered(DOWNLOADS);
-        while let Some(end) = self.with(move |state| state.apply(point)).await?
-            && end.compare(point).is_lt()
-        {
-            self.intact = self.intact.extend(end);
-            let Some((name, object)) = downloads.next().await else {
-                bar.finish_and_clear();
-                return Ok(false);
+        let key = self.key.clone();
+        let mut decoded = pin!(downloads.then(|(name, object)| {
+            let (key, path) = (key.clone(), name.path(&chain.id));
+            blocking(move || {
+                let (segment, checksum) = segment::open(key.as_ref(), &path, &object?)?;
+                Ok::<_, Error>((name, path, segment, checksum))
+            })
+        }));
+        let is_reached = loop {
+            // The next segment is decoded meanwhile. Its errors count only if it is needed.
+            let (end, next) =
+                tokio::join!(self.with(move |state| state.apply(point)), decoded.next());
+            let Some(end) = end?.filter(|end| end.compare(point).is_lt()) else {
+                break true;
             };
-            let (path, object) = (name.path(&chain.id), object?);
-            self.with(move |state| state.read(name, path, &object))
+            self.intact = self.intact.extend(end);
+            let Some((name, path, segment, checksum)) = next.transpose()? else {
+                break false;
+            };
+            self.with(move |state| state.push(name, path, segment, checksum))
                 .await?;
             self.read += 1;
             bar.inc(1);
-        }
+        };
         bar.finish_and_clear();
-        Ok(true)
+        Ok(is_reached)
     }
 
     /// Writes a snapshot of the current keys to a temporary file. Returns the file, the moment and the number of keys.
@@ -206,7 +218,6 @@ impl State {
         Ok(State {
             replay,
             tables,
-            key,
             path,
             checksum: chain.checksum.clone(),
             // The base lacks the writes during its download. Only a segment shows that a time is complete.
@@ -216,9 +227,14 @@ impl State {
         })
     }
 
-    /// Decodes the next segment.
-    fn read(&mut self, name: segment::Name, path: String, object: &[u8]) -> Result<()> {
-        let (segment, checksum) = segment::open(self.key.as_ref(), &path, object)?;
+    /// Makes the revisions of the next segment pending.
+    fn push(
+        &mut self,
+        name: segment::Name,
+        path: String,
+        segment: Segment,
+        checksum: String,
+    ) -> Result<()> {
         if segment.previous != self.checksum {
             return Err(Error::missing(&format!("the object before {path}")));
         }
