@@ -36,18 +36,24 @@ def costs(stage):
         until(lambda: stage.call("kv/txn", success=puts))
     alone = p99_ms(stage)
     load = stage.launch([KV, *STEADY, "--duration=1h", stage.endpoints], "load")
-    archiver = stage.start_archiver(f"--interval={INTERVAL}s")
+    archiver = stage.start_archiver(f"--interval={INTERVAL}s", "--base-pause=10s")
     until(lambda: "begins with" in stage.log(), 10 * TIMEOUT)
-    yield "memory until the base is stored, MiB", peak_mib(archiver), "<", 256
+    # The first test restore begins now.
+    yield "peak memory without a test restore, MiB", peak_mib(archiver), "<", 256
     until(lambda: "has passed" in stage.log(), 10 * TIMEOUT)
     load.kill()
     archived = p99_ms(stage)
     print(f"put p99: {alone:.2f} ms alone, {archived:.2f} ms with the archiver")
     yield "rise of put p99, %", 100 * (archived / alone - 1), "<", 20
-    yield "memory with the test restore, MiB", peak_mib(archiver), "<", 256
+
+    # A change of roles begins a new chain. The first one is then replayed and compared with it, which needs the most memory.
+    stage.launch([KV, *STEADY, "--duration=1h", stage.endpoints], "load")
+    stage.call("auth/role/add", name="reader")
+    until(lambda: stage.log().count("has passed") >= 3, 20 * TIMEOUT)
+    assert stage.chains()[0]["test"]["compared_with"]
+    yield "peak memory with a test restore, MiB", peak_mib(archiver), "<", 256
 
     # The archiver dies too, shortly before it would store the next segment.
-    stage.launch([KV, *STEADY, "--duration=1h", stage.endpoints], "load")
     start = stage.revision()
     until(lambda: stage.chains()[-1]["to"]["revision"] > start)
     end = time.monotonic() + INTERVAL - 1
