@@ -272,6 +272,12 @@ impl Catalog {
         later.filter(|other| other.manifest.history == chain.manifest.history)
     }
 
+    /// Returns what is wrong with each broken or damaged chain.
+    pub(super) fn damage(&self) -> impl Iterator<Item = String> {
+        let broken = self.broken.iter().map(|(_, reason)| reason.clone());
+        broken.chain(self.chains.iter().filter_map(Chain::problem))
+    }
+
     /// Returns the histories, the oldest first.
     pub(super) fn histories(&self) -> Vec<History> {
         let mut histories = Vec::new();

@@ -97,22 +97,17 @@ impl Key {
 }
 
 /// Encrypts or decrypts the chunks of one object, in order.
-struct Cipher<'a> {
+struct Cipher {
     key: LessSafeKey,
-    name: &'a str,
     chunks: u64,
 }
 
-impl<'a> Cipher<'a> {
-    fn new(key: &Key, salt: &[u8], name: &'a str) -> Cipher<'a> {
+impl Cipher {
+    fn new(key: &Key, salt: &[u8]) -> Cipher {
         let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(&key.0);
         let derived = secret.expand(&[b"kv archive object"], &AES_256_GCM);
         let key = LessSafeKey::new(UnboundKey::from(derived.expect("a key is short enough")));
-        Cipher {
-            key,
-            name,
-            chunks: 0,
-        }
+        Cipher { key, chunks: 0 }
     }
 
     fn next_nonce(&mut self, is_last: bool) -> Nonce {
@@ -138,13 +133,13 @@ pub(super) fn pack(
     let mut salt = [0; SALT_BYTES];
     rand::fill(&mut salt).map_err(io::Error::other)?;
     out.write_all(&salt)?;
-    let (mut cipher, mut chunk) = (Cipher::new(key, &salt, name), Vec::new());
+    let (mut cipher, mut chunk) = (Cipher::new(key, &salt), Vec::new());
     loop {
         let is_last = read_chunk(&mut compressed, CHUNK_BYTES, &mut chunk)?;
         let nonce = cipher.next_nonce(is_last);
         let sealed = cipher
             .key
-            .seal_in_place_append_tag(nonce, Aad::from(cipher.name), &mut chunk);
+            .seal_in_place_append_tag(nonce, Aad::from(name), &mut chunk);
         sealed.map_err(io::Error::other)?;
         out.write_all(&chunk)?;
         if is_last {
@@ -165,13 +160,11 @@ pub(super) fn unpack(
     };
     let (mut chunk, mut out) = (Vec::new(), zstd::stream::write::Decoder::new(out)?);
     read_chunk(&mut packed, SALT_BYTES, &mut chunk)?;
-    let mut cipher = Cipher::new(key, &chunk, name);
+    let mut cipher = Cipher::new(key, &chunk);
     loop {
         let is_last = read_chunk(&mut packed, CHUNK_BYTES + TAG_BYTES, &mut chunk)?;
         let nonce = cipher.next_nonce(is_last);
-        let opened = cipher
-            .key
-            .open_in_place(nonce, Aad::from(cipher.name), &mut chunk);
+        let opened = cipher.key.open_in_place(nonce, Aad::from(name), &mut chunk);
         out.write_all(opened.map_err(|_| Error::damaged(name, "it cannot be decrypted"))?)?;
         if is_last {
             return Ok(out.flush()?);

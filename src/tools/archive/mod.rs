@@ -49,7 +49,8 @@ use kv_ctl::flags::Globals;
 use kv_runtime::signals::Signals;
 
 use self::bucket::Bucket;
-use self::codec::Keys;
+use self::catalog::Chain;
+use self::codec::{Key, Keys};
 use crate::adopt::follow::side::Stop;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -153,6 +154,13 @@ impl Location {
 struct Archive {
     bucket: Bucket,
     keys: Keys,
+}
+
+impl Archive {
+    /// Returns the key of `chain`, or `None` if it is not encrypted.
+    fn key(&self, chain: &Chain) -> Result<Option<Key>> {
+        self.keys.find(&chain.id, chain.manifest.key_id.as_deref())
+    }
 }
 
 type Result<T> = std::result::Result<T, Error>;

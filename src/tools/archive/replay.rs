@@ -71,9 +71,7 @@ impl<'a> Replayer<'a> {
         chain: &'a Chain,
         scratch: Scratch,
     ) -> Result<Replayer<'a>> {
-        let key = archive
-            .keys
-            .find(&chain.id, chain.manifest.key_id.as_deref())?;
+        let key = archive.key(chain)?;
         let (name, packed) = (format!("{}/{BASE}", chain.id), scratch.join("packed"));
         let bar = progress::bytes(Voice::Own, "downloading", chain.base_bytes);
         archive

@@ -275,11 +275,7 @@ impl Archiver {
     /// Returns the mark at the end of `chain`. It has no digest if the last segment cannot be decoded.
     async fn last_mark(&self, chain: &Chain) -> Result<Mark> {
         let mut mark = None;
-        let key = self
-            .archive
-            .keys
-            .find(&chain.id, chain.manifest.key_id.as_deref());
-        if let (Some(name), Ok(key)) = (chain.segments.last(), key) {
+        if let (Some(name), Ok(key)) = (chain.segments.last(), self.archive.key(chain)) {
             let path = name.path(&chain.id);
             let opened = segment::open(key.as_ref(), &path, &self.archive.bucket.get(&path).await?);
             mark = opened.ok().and_then(|(segment, _)| segment.mark);
@@ -481,8 +477,7 @@ impl Archiver {
         self.metrics
             .verified_ms
             .store(time_ms.unwrap_or(0), Relaxed);
-        let damaged = catalog.chains.iter().filter_map(Chain::problem).count();
-        let damaged = (damaged + catalog.broken.len()) as u64;
+        let damaged = catalog.damage().count() as u64;
         self.metrics.damaged.store(damaged, Relaxed);
     }
 

@@ -120,9 +120,7 @@ pub(super) fn problems(catalog: &Catalog, max_age: Duration) -> Vec<String> {
             format!("the archive ended {age} ago; start `kv archive run`, or read its log")
         }),
     };
-    let broken = catalog.broken.iter().map(|(_, reason)| reason.clone());
-    let damaged = broken.chain(catalog.chains.iter().filter_map(Chain::problem));
-    let damaged = damaged.map(|reason| {
+    let damaged = catalog.damage().map(|reason| {
         format!("{reason}; restart the archiver for a new chain, and delete the damaged one")
     });
     stale.into_iter().chain(damaged).collect()

@@ -64,7 +64,9 @@ pub(super) async fn verify(archive: &Archive, id: Option<&str>) -> Result<()> {
 
 /// Returns the next chain whose base has a revision that `chain` has too.
 fn comparable<'a>(archive: &Archive, catalog: &'a Catalog, chain: &'a Chain) -> Option<&'a Chain> {
-    let mut readable = catalog.after(chain).filter(|next| has_key(archive, next));
+    let mut readable = catalog
+        .after(chain)
+        .filter(|next| archive.key(next).is_ok());
     readable.find(|next| chain.covers(Point::Revision(next.manifest.base.revision)))
 }
 
@@ -99,16 +101,9 @@ pub(super) fn untested<'a>(archive: &Archive, catalog: &'a Catalog) -> Vec<&'a C
         let is_current = |test: &Test| {
             test.segments == chain.segments.len() && test.compared_with.as_ref() == next
         };
-        has_key(archive, chain) && !chain.test.as_ref().is_some_and(is_current)
+        archive.key(chain).is_ok() && !chain.test.as_ref().is_some_and(is_current)
     };
     catalog.chains.iter().filter(needs_test).collect()
-}
-
-fn has_key(archive: &Archive, chain: &Chain) -> bool {
-    archive
-        .keys
-        .find(&chain.id, chain.manifest.key_id.as_deref())
-        .is_ok()
 }
 
 /// Tests `chain`, and stores the result. Returns why the test has failed. Stores nothing if the test could not be run.
