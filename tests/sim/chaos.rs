@@ -6,6 +6,7 @@
 //! row. `SEED` repeats the choice of faults and seeds the clients.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -190,6 +191,7 @@ impl World {
                 });
                 let server = self.server(host);
                 server.kill();
+                forget_repairs(server);
                 corrupt_files(&server.data_dir().join("member"));
                 server.add_flag(cluster);
                 server.restart();
@@ -358,6 +360,16 @@ impl World {
         eprintln!("{summary}");
         self.runtime.shutdown_background();
         violations
+    }
+}
+
+/// Deletes the files that earlier repairs have saved. With them, a member refuses a second repair within an hour.
+fn forget_repairs(server: &Server) {
+    for entry in fs::read_dir(server.data_dir().join("member/snap")).expect("a directory") {
+        let entry = entry.expect("an entry");
+        if entry.file_name().to_string_lossy().starts_with("old.") {
+            fs::remove_dir_all(entry.path()).expect("saved files");
+        }
     }
 }
 
