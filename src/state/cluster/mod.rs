@@ -10,7 +10,6 @@
 //! - An ID is never both a member and removed.
 //! - The incarnation is 0 only while it is unknown.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use aws_lc_rs::digest;
@@ -432,8 +431,13 @@ impl Cluster {
             Ok(AlarmAction::Get) => Ok(self.alarms(kind)),
             Ok(AlarmAction::Activate) if kind == AlarmType::None as i32 => Ok(Vec::new()),
             Ok(AlarmAction::Activate) => {
-                if let Entry::Vacant(entry) = self.alarms.entry((id, kind)) {
-                    entry.insert(automatic);
+                // A client takes over a member's alarm, so that it stays until a client clears it.
+                if self
+                    .alarms
+                    .get(&(id, kind))
+                    .is_none_or(|was| *was && !automatic)
+                {
+                    self.alarms.insert((id, kind), automatic);
                     let record = AlarmRecord {
                         member_id: id,
                         alarm: kind,

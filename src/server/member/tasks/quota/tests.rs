@@ -398,3 +398,17 @@ async fn follower_with_a_smaller_quota_compacts_and_its_alarm_ends_with_its_remo
     cluster.write(0..PUTS).await.expect("a write");
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn alarm_stays_if_a_client_has_raised_it_too() {
+    let mut cluster = Cluster::start(&[QUOTA / 4]).await;
+    cluster.fill(0).await;
+    cluster
+        .alarm(AlarmAction::Activate, AlarmType::Nospace)
+        .await;
+    cluster.quotas[0] = QUOTA;
+    cluster.restart(0).await;
+    assert_eq!(cluster.run(10).await, []);
+    assert!(cluster.has_alarm());
+    cluster.stop().await;
+}
