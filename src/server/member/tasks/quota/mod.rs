@@ -7,6 +7,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -102,6 +103,9 @@ struct Recovery {
     next_defragmentation: Uptime,
     /// Since when this member has had an alarm although it has space.
     has_space_since: Option<Uptime>,
+    /// The revision at each step, back to the last step that is [`KEPT_HISTORY`] old. The stored times are not enough:
+    /// imported changes have none, and wall clocks can be wrong.
+    seen: VecDeque<(Uptime, i64)>,
 }
 
 impl Recovery {
@@ -113,11 +117,16 @@ impl Recovery {
             next_compaction: Uptime::default(),
             next_defragmentation: Uptime::default(),
             has_space_since: None,
+            seen: VecDeque::new(),
         }
     }
 
     /// Takes at most one action, and reports it.
     async fn step(&mut self, now: Uptime) -> Result<Option<Action>, Error> {
+        self.seen.push_back((now, self.member.store.revision()));
+        while self.aged(1, now).is_some() {
+            self.seen.pop_front();
+        }
         let node = self.member.node.clone();
         if !node.has_leader() || node.cluster().has_alarm(AlarmType::Corrupt) {
             return Ok(None);
@@ -205,7 +214,13 @@ impl Recovery {
         let kept_from = node.clock().wall_ms() - KEPT_HISTORY.as_millis() as i64;
         let moment = node.own_moment(kept_from).await?;
         let half = (moment.oldest + 1).midpoint(moment.newest);
-        let revision = half.min(moment.revision);
+        let limit = match self.aged(0, now) {
+            Some(revision) => revision.min(moment.revision),
+            // This process is younger than the kept history, so only the stored times are known.
+            None if moment.is_exact => moment.revision,
+            None => return Ok(false),
+        };
+        let revision = half.min(limit);
         // If another member has just compacted, that may free enough.
         if revision <= moment.oldest || moment.oldest > reclaimed.max(1) {
             return Ok(false);
@@ -218,7 +233,7 @@ impl Recovery {
             Err(Error::Api(ApiError::Compacted)) => return Ok(false),
             compacted => compacted?,
         };
-        self.is_compacting = revision < moment.revision;
+        self.is_compacting = revision < limit;
         if !self.is_compacting {
             self.next_compaction = now + PAUSE;
         }
@@ -240,6 +255,12 @@ impl Recovery {
         self.next_defragmentation = now + PAUSE;
         blocking(move || tables.defragment()).await?;
         Ok(true)
+    }
+
+    /// Returns the revision at `index` of [`Recovery::seen`], if it is old enough to be compacted.
+    fn aged(&self, index: usize, now: Uptime) -> Option<i64> {
+        let &(time, revision) = self.seen.get(index)?;
+        (now.saturating_sub(time) >= KEPT_HISTORY).then_some(revision)
     }
 
     fn has_alarm(&self) -> bool {

@@ -412,3 +412,27 @@ async fn alarm_stays_if_a_client_has_raised_it_too() {
     assert!(cluster.has_alarm());
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn step_of_the_clock_removes_no_recent_history() {
+    let mut cluster = Cluster::start(&[QUOTA / 4]).await;
+    cluster.run(51).await;
+    cluster.fill(PUTS).await;
+    cluster.advance(3600);
+    let now = Uptime(Duration::from_secs(310));
+    let action = cluster.members[0].1.step(now).await.expect("a step");
+    assert_ne!(action, Some(Action::Compact));
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn history_without_times_stays_for_five_minutes() {
+    let mut cluster = Cluster::start(&[QUOTA / 4]).await;
+    // Changes get the time 0, as in an import.
+    cluster.advance(-1_800_000_000);
+    cluster.fill(PUTS).await;
+    cluster.advance(1_800_000_000);
+    assert!(!cluster.run(49).await.contains(&Action::Compact));
+    assert!(cluster.run(5).await.contains(&Action::Compact));
+    cluster.stop().await;
+}
