@@ -588,3 +588,19 @@ fn only_abandoned_scratch_directories_are_removed() {
     Scratch::inside(&parent.join("")).unwrap();
     assert!(used.join("file").exists() && !abandoned.exists());
 }
+
+#[tokio::test]
+async fn damage_found_in_a_comparison_is_recorded() {
+    let fixture = Fixture::new(None);
+    fixture.chain(1, 12).await;
+    let bad = fixture.chain(10, 22).await;
+    let catalog = fixture.catalog().await;
+    verify::test_and_record(&fixture.archive, &catalog, &catalog.chains[1])
+        .await
+        .unwrap();
+    fs::write(fixture.dir.join("archive").join(bad).join("base"), "x").unwrap();
+    fixture.test_chains().await;
+    let catalog = fixture.catalog().await;
+    assert!(verify::expired(&catalog, DAY).is_empty());
+    assert!(!catalog.chains[1].has_passed());
+}

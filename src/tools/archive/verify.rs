@@ -129,6 +129,10 @@ pub(super) async fn test_and_record(
         .bucket
         .put(&path, catalog::to_json(&path, &result))
         .await?;
+    // The base of `next` was damaged after its own test.
+    if let Some(next) = next.filter(|next| compared.is_none() && next.has_passed()) {
+        Box::pin(test_and_record(archive, catalog, next)).await?;
+    }
     Ok(result.error)
 }
 
