@@ -161,7 +161,8 @@ fn nearest(catalog: &Catalog, used: &Chain, intact: Option<Moment>, point: Point
     let related = catalog
         .chains
         .iter()
-        .filter(|chain| chain.manifest.history == used.manifest.history);
+        .filter(|chain| chain.manifest.history == used.manifest.history)
+        .filter(|chain| chain.id == used.id || chain.failed_test().is_none());
     let periods = related.filter_map(|chain| {
         let end = if chain.id == used.id {
             intact?

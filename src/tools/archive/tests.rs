@@ -604,3 +604,16 @@ async fn damage_found_in_a_comparison_is_recorded() {
     assert!(verify::expired(&catalog, DAY).is_empty());
     assert!(!catalog.chains[1].has_passed());
 }
+
+#[tokio::test]
+async fn failed_chain_is_not_recommended() {
+    let mut fixture = Fixture::new(None);
+    fixture.model = Model::new(2);
+    let wrong = fixture.chain(1, 12).await;
+    fixture.model = Model::new(1);
+    let next = fixture.chain(10, 22).await;
+    assert_eq!(fixture.test_chains().await.len(), 1);
+    fs::write(fixture.dir.join("archive").join(next).join("base"), "x").unwrap();
+    let error = fixture.restore(to(11)).await.unwrap_err();
+    assert!(!error.contains(&format!("--chain={wrong}")), "{error}");
+}
