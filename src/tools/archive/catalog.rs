@@ -173,7 +173,11 @@ impl Chain {
     }
 
     pub(super) fn covers(&self, point: Point) -> bool {
-        self.manifest.base.compare(point).is_le() && self.end.compare(point).is_ge()
+        // The base has the time at which its download ended, so only a segment shows that a time is complete.
+        let mut ends = self.segments.iter().map(|name| name.end);
+        let is_complete =
+            matches!(point, Point::Revision(_)) || ends.any(|end| end.compare(point).is_ge());
+        is_complete && self.manifest.base.compare(point).is_le() && self.end.compare(point).is_ge()
     }
 
     /// Returns what is known to be wrong with this chain.

@@ -445,7 +445,7 @@ async fn start_time_includes_the_writes_during_the_download() {
     fixture.chain(30, 31).await;
     assert_has(
         &fixture.restore(at(time_ms(33))).await.unwrap_err(),
-        &["end before", "--to=31"],
+        &["does not have", "--to=31"],
     );
 }
 
@@ -616,4 +616,13 @@ async fn failed_chain_is_not_recommended() {
     fs::write(fixture.dir.join("archive").join(next).join("base"), "x").unwrap();
     let error = fixture.restore(to(11)).await.unwrap_err();
     assert!(!error.contains(&format!("--chain={wrong}")), "{error}");
+}
+
+#[tokio::test]
+async fn dead_successor_does_not_hide_the_previous_chain() {
+    let mut fixture = Fixture::new(None);
+    fixture.chain(1, 22).await;
+    fixture.download_ms = 3000;
+    fixture.chain(10, 11).await;
+    assert_eq!(fixture.restore(at(time_ms(13))).await, Ok(13));
 }
