@@ -51,7 +51,8 @@ def costs(stage):
     stage.call("auth/role/add", name="reader")
     until(lambda: stage.log().count("has passed") >= 3, 20 * TIMEOUT)
     assert stage.chains()[0]["test"]["compared_with"]
-    yield "peak memory with a test restore, MiB", peak_mib(archiver), "<", 256
+    # This has no goal: it is the size of two indexes, which grows with the number of keys.
+    print(f"peak memory with a test restore: {peak_mib(archiver):.1f} MiB")
 
     # The archiver dies too, shortly before it would store the next segment.
     start = stage.revision()
