@@ -131,7 +131,7 @@ impl Disk for RealDisk {
         let creating = |error| Fault::io("create directory", path, error);
         let path = std::path::absolute(path).map_err(creating)?;
         let missing: Vec<_> = path.ancestors().take_while(|dir| !dir.is_dir()).collect();
-        // Whoever created the last existing directory may not have synced its parent. That parent can be unreadable.
+        // The last existing directory may not be durable yet. An error is ignored, because its parent can be unreadable.
         if let Some(parent) = path.ancestors().nth(missing.len() + 1) {
             self.sync_dir(parent).ok();
         }
