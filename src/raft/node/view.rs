@@ -107,16 +107,15 @@ impl Node {
         self.0.identity
     }
 
-    /// Returns once this member knows the incarnation of its cluster durably. Until then, the member must not publish
-    /// its URLs: see [`Cluster::has_started`](kv_state::cluster::Cluster::has_started).
-    pub async fn founded(&self) {
+    /// Returns true once this member knows the incarnation of its cluster durably, and false if it stops first. Until
+    /// then, it must not publish its URLs: see [`Cluster::has_started`](kv_state::cluster::Cluster::has_started).
+    #[must_use]
+    pub async fn founded(&self) -> bool {
         let mut applied = self.applied();
         let known = applied.wait_for(|_| self.state().incarnation() != 0);
-        if known.await.is_ok() {
-            // Sync the log. The commit index of the entry with the incarnation is already queued, so it becomes durable
-            // too. A write error can be ignored, because it stops the member anyway.
-            let _ = self.log().wait_durable().await;
-        }
+        let is_known = known.await.is_ok();
+        // Sync the log. The commit index of the entry with the incarnation is already queued, so it becomes durable too.
+        is_known && self.log().wait_durable().await.is_ok()
     }
 
     pub fn timing(&self) -> Timing {

@@ -2,6 +2,7 @@
 
 use kv_base::tables::View;
 use kv_storage::checkpoint::Writer;
+use kv_storage::testing::sim_disk::SimDisk;
 
 use super::*;
 use crate::start::open::Opened;
@@ -346,4 +347,22 @@ async fn missing_record_fails_a_replay_of_events_and_counts_as_damage() {
     assert_eq!([2, 3, 4].map(next_after), [Some(3), None, Some(5)]);
     assert!(tables.damage().is_some());
     node.shutdown().await;
+}
+
+/// A member that has published, and then restarts without the incarnation, is rejected as foreign forever.
+#[tokio::test]
+async fn member_whose_log_has_failed_must_not_publish() {
+    let (scratch, disk) = (Scratch::new(), SimDisk::new(1));
+    let net = Net::default();
+    let node = net
+        .start_on(Arc::new(disk.clone()), scratch.options())
+        .await;
+    assert!(node.founded().await);
+    disk.cut_power();
+    assert!(
+        node.propose(put("k", "v"), Caller::default())
+            .await
+            .is_err()
+    );
+    assert!(!node.founded().await);
 }

@@ -105,7 +105,7 @@ fn attributes(node: &Node) -> Command {
 
 /// Publishes the client URLs of a member, as each does when it starts.
 pub(super) async fn publish(node: &Node) {
-    node.founded().await;
+    assert!(node.founded().await);
     let published = node.propose(attributes(node), Caller::member()).await;
     published.expect("there is a leader");
 }

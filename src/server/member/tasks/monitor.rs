@@ -32,10 +32,9 @@ const KEPT_TIME_IF_FULL: Duration = Duration::from_secs(2);
 /// Publishes this member's name and client URLs through Raft, once the cluster has a version. Retries until it
 /// succeeds, so it does not return without a quorum.
 pub(crate) async fn publish(member: &Member) {
-    if version::known(member).await.is_err() {
+    if version::known(member).await.is_err() || !member.node.founded().await {
         return;
     }
-    member.node.founded().await;
     let identity = member.identity();
     let timeout = member.config.request_timeout();
     let urls: Vec<String> = client_urls(&member.config);
