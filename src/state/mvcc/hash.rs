@@ -4,16 +4,17 @@
 //! compaction at the hashed revision would drop. Old records are checked against the index, because the hash must not
 //! depend on how many of them are already deleted.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
+use bytes::Bytes;
 use kv_api::KeyRange;
 use kv_api::error::{ApiError, Error};
 use kv_base::tables;
-use kv_base::tables::View;
+use kv_base::tables::{Pair, View};
 
 use super::pin::Pin;
-use super::record::{Pages, Record};
-use super::{Store, record};
+use super::record::Pages;
+use super::{Revision, Store, record};
 
 /// The result of HashKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,10 +33,34 @@ pub struct HashScan {
     /// A record from before the last compaction is hashed only if it is its key's current version at this revision.
     kept_at: i64,
     pages: Pages,
-    page: Option<Vec<Record>>,
+    page: Option<Page>,
     /// The stored hash of a compaction, if the requested revision is that of a compaction.
     known: Option<HashKv>,
     pin: Pin,
+}
+
+/// Records that are read, and not hashed yet.
+#[derive(Default)]
+struct Page {
+    /// The records as they are hashed. One checksum over many of them is much faster than one for each.
+    bytes: Vec<u8>,
+    /// The records from before the last compaction: their revision, their key, and their place in `bytes`.
+    old: Vec<(Revision, Bytes, Range<usize>)>,
+}
+
+impl Page {
+    fn new(pairs: Vec<Pair>, compacted: i64) -> tables::Result<Page> {
+        let size = pairs.iter().map(|(key, value)| 2 * key.len() + value.len());
+        let (mut bytes, mut old) = (Vec::with_capacity(size.sum()), Vec::new());
+        for pair in pairs {
+            let start = bytes.len();
+            let (at, key) = record::append_for_hash(&mut bytes, &pair)?;
+            if at.main <= compacted {
+                old.push((at, pair.1.slice_ref(key), start..bytes.len()));
+            }
+        }
+        Ok(Page { bytes, old })
+    }
 }
 
 impl HashScan {
@@ -46,7 +71,7 @@ impl HashScan {
             compacted,
             kept_at,
             pages: Pages::new(0, revision),
-            page: Some(Vec::new()),
+            page: Some(Page::default()),
             known: None,
             pin: store.pin(compacted.max(0)),
         }
@@ -98,7 +123,9 @@ impl HashScan {
     /// Reads the next page of records from the tables.
     pub fn read(&mut self, view: &dyn View) -> tables::Result<()> {
         if self.known.is_none() {
-            self.page = self.pages.read(view)?;
+            let pairs = self.pages.read_pairs(view)?;
+            let page = pairs.map(|pairs| Page::new(pairs, self.compacted));
+            self.page = page.transpose()?;
         }
         Ok(())
     }
@@ -119,21 +146,16 @@ impl HashScan {
                 hash_revision: self.revision,
             }));
         };
-        for record in &page {
-            if self.counts(store, record) {
-                let is_tombstone = record.is_tombstone();
-                self.hash = record::hash(self.hash, record.at, is_tombstone, &record.encoded);
+        let mut from = 0;
+        for (at, key, place) in page.old {
+            let live = store.index.get_at(&key, self.kept_at);
+            if live.is_none_or(|(version, _)| version.modified != at) {
+                self.hash = crc32c::crc32c_append(self.hash, &page.bytes[from..place.start]);
+                from = place.end;
             }
         }
+        self.hash = crc32c::crc32c_append(self.hash, &page.bytes[from..]);
         Ok(None)
-    }
-
-    fn counts(&self, store: &Store, record: &Record) -> bool {
-        if record.at.main > self.compacted {
-            return true;
-        }
-        let live = store.index.get_at(&record.kv.key, self.kept_at);
-        live.is_some_and(|(version, _)| version.modified == record.at)
     }
 }
 

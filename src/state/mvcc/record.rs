@@ -7,19 +7,16 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::{Budget, Records, Table, View};
+use kv_base::tables::{Budget, Pair, Records, Table, View};
 use kv_base::{Fault, tables};
 use prost::Message;
-use prost::encoding::{encode_varint, encoded_len_varint};
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use super::index::Version;
 use super::origin::Source;
 use super::{Event, Revision, origin};
 
 const KEY_BYTES: usize = 12;
-
-/// The length of etcd's key for a revision. The key of a tombstone is one byte longer.
-const ETCD_KEY_BYTES: usize = 17;
 
 /// The key of a revision in [`Table::Revisions`]: main and sub, big endian, so that keys sort like revisions.
 pub fn key(at: Revision) -> [u8; KEY_BYTES] {
@@ -83,15 +80,41 @@ impl Record {
     }
 }
 
-/// Continues a hash with a revision in etcd's format: etcd's key for the revision, then the encoded `KeyValue`.
-pub(crate) fn hash(hash: u32, at: Revision, is_tombstone: bool, encoded: &[u8]) -> u32 {
-    let mut key = [0; ETCD_KEY_BYTES + 1];
-    key[..8].copy_from_slice(&at.main.to_be_bytes());
-    key[8] = b'_';
-    key[9..ETCD_KEY_BYTES].copy_from_slice(&u64::from(at.sub).to_be_bytes());
-    key[ETCD_KEY_BYTES] = b't';
-    let length = ETCD_KEY_BYTES + usize::from(is_tombstone);
-    crc32c::crc32c_append(crc32c::crc32c_append(hash, &key[..length]), encoded)
+/// Appends a stored revision as etcd hashes it: etcd's key for the revision, then the encoded `KeyValue`. Returns the
+/// revision and the key that it changed. This takes half of the time of [`Record::parse`].
+pub(super) fn append_for_hash<'a>(
+    out: &mut Vec<u8>,
+    (key, value): &'a Pair,
+) -> tables::Result<(Revision, &'a [u8])> {
+    let at = parse_key(key)?;
+    let (encoded, key, is_tombstone) =
+        outline(value).ok_or_else(|| damaged(at, "the record does not decode"))?;
+    out.extend_from_slice(&at.main.to_be_bytes());
+    out.push(b'_');
+    out.extend_from_slice(&u64::from(at.sub).to_be_bytes());
+    out.extend(is_tombstone.then_some(b't'));
+    out.extend_from_slice(encoded);
+    Ok((at, key))
+}
+
+/// Returns the encoded `KeyValue` of a record, its key, and whether it is a tombstone.
+fn outline(mut record: &[u8]) -> Option<(&[u8], &[u8], bool)> {
+    // The first byte of each field of a `KeyValue`, in the order in which they are stored.
+    const KEY: u8 = 1 << 3 | 2;
+    const CREATED: u8 = 2 << 3;
+    const MODIFIED: u8 = 3 << 3;
+    const VERSION: u8 = 4 << 3;
+
+    let origin = record.try_get_u16_le().ok()?;
+    let encoded = record.get(usize::from(origin)..)?;
+    let mut rest = encoded.strip_prefix(&[KEY])?;
+    let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
+    let (key, mut rest) = rest.split_at_checked(length)?;
+    while let [CREATED | MODIFIED, number @ ..] = rest {
+        rest = number;
+        decode_varint(&mut rest).ok()?;
+    }
+    Some((encoded, key, !rest.starts_with(&[VERSION])))
 }
 
 /// Reads the encoded `KeyValue` of a version that is known to exist.
@@ -318,6 +341,15 @@ impl Pages {
 
     /// Reads the next page of records; `None` at the end.
     pub(crate) fn read(&mut self, view: &dyn View) -> tables::Result<Option<Vec<Record>>> {
+        let parse = |(key, value): Pair| Record::parse(&key, value);
+        let pairs = self.read_pairs(view)?;
+        pairs
+            .map(|pairs| pairs.into_iter().map(parse).collect())
+            .transpose()
+    }
+
+    /// Like [`Pages::read`], but does not decode the records.
+    pub(super) fn read_pairs(&mut self, view: &dyn View) -> tables::Result<Option<Vec<Pair>>> {
         let Some(from) = self.next.take() else {
             return Ok(None);
         };
@@ -328,10 +360,7 @@ impl Pages {
         let pairs = view.scan_page(Table::Revisions, &from, Some(&self.to), budget)?;
         self.next = budget.next_after(&pairs);
         self.limit = (self.limit * 2).min(PAGE_RECORDS);
-        let records = pairs
-            .into_iter()
-            .map(|(key, value)| Record::parse(&key, value));
-        records.collect::<tables::Result<Vec<_>>>().map(Some)
+        Ok(Some(pairs))
     }
 }
 
@@ -440,11 +469,13 @@ mod tests {
         let at = Revision { main: 9, sub: 1 };
         let (bytes, kv) = Encoder::new(&Origin::default()).tombstone(b"gone", at);
         assert_eq!((kv.key.as_ref(), kv.mod_revision), (b"gone".as_ref(), 9));
-        let record = Record::parse(&key(at), bytes).expect("readable");
+        let record = Record::parse(&key(at), bytes.clone()).expect("readable");
         assert!(record.is_tombstone());
         assert_eq!(record.encoded.as_ref(), b"\x0a\x04gone");
         let etcd = b"\0\0\0\0\0\0\0\x09_\0\0\0\0\0\0\0\x01t\x0a\x04gone";
-        assert_eq!(hash(0, at, true, &record.encoded), crc32c::crc32c(etcd));
+        let (pair, mut hashed) = ((key(at).to_vec().into(), bytes), Vec::new());
+        let found = append_for_hash(&mut hashed, &pair).expect("readable");
+        assert_eq!((found, &hashed[..]), ((at, &b"gone"[..]), &etcd[..]));
     }
 
     #[test]
@@ -466,6 +497,9 @@ mod tests {
         let at = Revision { main: 2, sub: 0 };
         for value in [&b""[..], b"\x05\0abc", b"\0\0\xff\xff", b"\0\0"] {
             let error = Record::parse(&key(at), Bytes::copy_from_slice(value)).unwrap_err();
+            assert!(error.to_string().contains("revision 2.0"), "{error}");
+            let pair = (key(at).to_vec().into(), Bytes::copy_from_slice(value));
+            let error = append_for_hash(&mut Vec::new(), &pair).unwrap_err();
             assert!(error.to_string().contains("revision 2.0"), "{error}");
         }
         assert!(Record::parse(b"short", Bytes::new()).is_err());
