@@ -418,7 +418,7 @@ impl View for Tables {
                 buffered.retain(|(key, _)| *key < after);
                 next = Some(after.into());
             }
-            found.extend(overlay(buffered, pairs, &mut budget));
+            overlay(buffered, pairs, &mut budget, &mut found);
         }
         Ok(found)
     }
@@ -567,13 +567,10 @@ impl Shared {
     }
 }
 
-/// Merges two sorted lists as far as `budget` allows. For equal keys `buffered` wins, and its `None` hides the key.
-fn overlay(
-    buffered: Vec<(Bytes, Option<Bytes>)>,
-    stored: Vec<Pair>,
-    budget: &mut Budget,
-) -> Vec<Pair> {
-    let mut merged = Vec::with_capacity(budget.pairs.min(buffered.len() + stored.len()));
+/// Appends two sorted lists to `merged`, as far as `budget` allows. For equal keys `buffered` wins, and its `None` hides
+/// the key.
+fn overlay(buffered: Vec<Change>, stored: Vec<Pair>, budget: &mut Budget, merged: &mut Vec<Pair>) {
+    merged.reserve(budget.pairs.min(buffered.len() + stored.len()));
     let mut buffered = buffered.into_iter().peekable();
     let mut stored = stored.into_iter().peekable();
     while !budget.is_spent() {
@@ -599,7 +596,6 @@ fn overlay(
             merged.push((key, value));
         }
     }
-    merged
 }
 
 #[cfg(test)]
