@@ -45,16 +45,16 @@ impl Log {
         for (revision, _) in &mut turns {
             *revision = from.max(*revision);
         }
-        turns.sort_unstable();
+        // Neighbouring keys often have one revision, because of a transaction or a compaction. That shortens the sort.
+        sum_neighbours(&mut turns);
+        turns.sort_unstable_by_key(|(revision, _)| *revision);
+        sum_neighbours(&mut turns);
         let mut log = Log { from, ..Log::new() };
         let mut live = 0i32;
-        for of_one_revision in turns.chunk_by(|a, b| a.0 == b.0) {
-            let change: i32 = of_one_revision.iter().map(|(_, turn)| turn).sum();
+        for (revision, change) in turns.into_iter().filter(|(_, change)| *change != 0) {
             live += change;
-            if change != 0 {
-                let live = u32::try_from(live).expect("more keys were deleted than created");
-                log.push(of_one_revision[0].0, live);
-            }
+            let live = u32::try_from(live).expect("more keys were deleted than created");
+            log.push(revision, live);
         }
         log
     }
@@ -164,6 +164,17 @@ impl Log {
     pub(super) fn heap_bytes(&self) -> usize {
         self.steps.heap_bytes()
     }
+}
+
+/// Replaces consecutive changes of one revision by their sum.
+fn sum_neighbours(turns: &mut Vec<(i64, i32)>) {
+    turns.dedup_by(|(revision, change), (kept, sum)| {
+        let is_same = revision == kept;
+        if is_same {
+            *sum += *change;
+        }
+        is_same
+    });
 }
 
 #[cfg(test)]
