@@ -17,7 +17,7 @@ use bytes::{Buf, BufMut};
 use kv_base::tables::Result;
 use kv_base::{Fault, disk_space};
 
-use super::disk::{Disk, File, is_missing, remove_if_there};
+use super::disk::{Disk, File, STEP_BYTES, SoleHandle, is_missing, remove_if_there};
 
 const FILE: &str = "index";
 pub(crate) const UNFINISHED: &str = "index.tmp";
@@ -25,10 +25,6 @@ pub(crate) const UNFINISHED: &str = "index.tmp";
 const MAGIC: &[u8; 8] = b"kv-index";
 const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = 32;
-
-/// The checkpoint file is synced each time that this many bytes were written to it. One large sync at the end would
-/// delay the log's syncs.
-const SYNC_BYTES: u64 = 4 << 20;
 
 /// `tables` is the [ID](crate::tables::Tables::id) of the tables that the checkpoint describes.
 fn header(tables: u64, commits: u64) -> Vec<u8> {
@@ -69,7 +65,7 @@ impl Writer {
         // Some network file systems always report 0.
         let free = disk.free(dir).filter(|(free, _)| *free > 0);
         if free.is_some_and(|(free, size)| {
-            free < disk_space::low(size) / 4 + SYNC_BYTES.min(size / 64)
+            free < disk_space::low(size) / 4 + STEP_BYTES.min(size / 64)
         }) {
             return Err(no_space(dir));
         }
@@ -99,7 +95,7 @@ impl Writer {
         self.file.write_at(&frame, self.offset)?;
         self.offset += frame.len() as u64;
         // Sync regularly, because one large sync at the end would delay the log's syncs.
-        if self.offset - self.synced >= SYNC_BYTES {
+        if self.offset - self.synced >= STEP_BYTES {
             self.file.sync()?;
             self.synced = self.offset;
             self.check_space()?;
@@ -126,6 +122,8 @@ impl Writer {
     /// may still have happened.
     pub fn publish(self) -> Result<u64> {
         let (from, to) = (self.dir.join(UNFINISHED), self.dir.join(FILE));
+        // Keeps the rename from freeing all space of the old checkpoint at once.
+        let _old = self.disk.open(&to, false).map(SoleHandle::new);
         self.disk.rename(&from, &to)?;
         self.disk.sync_dir(&self.dir)?;
         Ok(self.offset)

@@ -5,7 +5,8 @@
 
 use std::any::Any;
 use std::fs::{DirBuilder, OpenOptions, TryLockError};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::ops::Deref;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -18,6 +19,10 @@ use crate::catalog::{Catalog, Sled};
 
 /// The name of the lock file that is used if the directory itself cannot be locked.
 const LOCK: &str = "LOCK";
+
+/// The tables and the checkpoint sync their files, and free obsolete ones, in steps of this many bytes. A sync of the log
+/// waits for one such step, which takes about 2 ms.
+pub(crate) const STEP_BYTES: u64 = 1 << 20;
 
 /// The directory and file operations that the log and the tables need.
 pub trait Disk: Send + Sync + 'static {
@@ -59,6 +64,45 @@ pub trait File: Send + Sync + 'static {
     fn len(&self) -> Result<u64>;
     fn is_empty(&self) -> Result<bool> {
         Ok(self.len()? == 0)
+    }
+    /// Returns true if the file is known to have no name any more.
+    fn is_removed(&self) -> bool {
+        false
+    }
+}
+
+/// The only handle of a file. If the file was removed, dropping the handle frees its space in [steps](STEP_BYTES).
+///
+/// A file system that discards freed blocks would otherwise delay the log's syncs until the whole file is freed.
+pub(crate) struct SoleHandle {
+    file: Arc<dyn File>,
+    /// False on a file system that reports no links for any file.
+    had_name: bool,
+}
+
+impl SoleHandle {
+    pub(crate) fn new(file: Arc<dyn File>) -> SoleHandle {
+        let had_name = !file.is_removed();
+        SoleHandle { file, had_name }
+    }
+}
+
+impl Deref for SoleHandle {
+    type Target = dyn File;
+
+    fn deref(&self) -> &dyn File {
+        &*self.file
+    }
+}
+
+impl Drop for SoleHandle {
+    fn drop(&mut self) {
+        if self.had_name && self.is_removed() {
+            // After an error, closing the file frees the rest.
+            let steps = self.len().unwrap_or(0) / STEP_BYTES;
+            let mut lengths = (1..=steps).rev().map(|step| step * STEP_BYTES);
+            lengths.try_for_each(|length| self.set_len(length)).ok();
+        }
     }
 }
 
@@ -290,6 +334,10 @@ impl File for RealFile {
             .map_err(|error| self.fault("read the length of", error))?
             .len())
     }
+
+    fn is_removed(&self) -> bool {
+        self.file.metadata().is_ok_and(|found| found.nlink() == 0)
+    }
 }
 
 #[cfg(test)]
@@ -318,6 +366,21 @@ mod tests {
         assert_eq!(mode(&dir.join("a/b")), 0o700);
         assert_eq!(mode(&dir.join("a/b/f")), 0o600);
         assert_eq!(RealDisk.list(&dir.join("a")).unwrap(), [dir.join("a/b")]);
+    }
+
+    #[test]
+    fn a_sole_handle_shortens_only_a_file_without_a_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, link) = (dir.path().join("file"), dir.path().join("link"));
+        let observer = RealDisk.open(&path, true).unwrap();
+        observer.set_len(3 * STEP_BYTES).unwrap();
+        fs::hard_link(&path, &link).unwrap();
+        for (name, left) in [(path, 3 * STEP_BYTES), (link, STEP_BYTES)] {
+            let handle = SoleHandle::new(RealDisk.open(&name, false).unwrap());
+            RealDisk.remove(&name).unwrap();
+            drop(handle);
+            assert_eq!(observer.len().unwrap(), left);
+        }
     }
 
     #[test]

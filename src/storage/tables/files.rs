@@ -24,7 +24,7 @@ use super::journal;
 use super::journal::Journal;
 use super::segment::{Appender, Block, Key, Segment, damaged, take_key};
 use crate::catalog::Catalog;
-use crate::disk::{Disk, File, is_bbolt, is_missing, remove_if_there};
+use crate::disk::{Disk, SoleHandle, is_bbolt, is_missing, remove_if_there};
 
 /// The directory of the tables. It has the name of etcd's database, so that the same paths work with `etcdutl`.
 pub(crate) const DB: &str = "db";
@@ -172,7 +172,7 @@ impl Directory {
     }
 
     /// Opens a file that the catalog lists with this `length`.
-    fn open(&self, number: u32, kind: &str, length: u64) -> Result<(PathBuf, Arc<dyn File>)> {
+    fn open(&self, number: u32, kind: &str, length: u64) -> Result<(PathBuf, Arc<SoleHandle>)> {
         let path = self.path_of(number, kind);
         match self.disk.open(&path, false) {
             Err(fault) if is_missing(&fault) => Err(damaged(
@@ -180,16 +180,16 @@ impl Directory {
                 "it is missing, or the catalog next to it is damaged",
             )),
             Ok(file) if file.len()? < length => Err(damaged(&path, "it is truncated")),
-            file => Ok((path, file?)),
+            file => Ok((path, Arc::new(SoleHandle::new(file?)))),
         }
     }
 
-    fn create(&self, number: u32, kind: &str) -> Result<(PathBuf, Arc<dyn File>)> {
+    fn create(&self, number: u32, kind: &str) -> Result<(PathBuf, Arc<SoleHandle>)> {
         let path = self.path_of(number, kind);
         let file = self.disk.open(&path, true)?;
         file.set_len(0)?;
         self.disk.sync_dir(&self.path)?;
-        Ok((path, file))
+        Ok((path, Arc::new(SoleHandle::new(file))))
     }
 
     fn create_journal(&self, number: u32) -> Result<Journal> {

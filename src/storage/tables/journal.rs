@@ -13,8 +13,8 @@ use std::sync::{Arc, OnceLock};
 use bytes::{Buf, BufMut};
 use kv_base::tables::Result;
 
-use super::segment::{SYNC_BYTES, damaged};
-use crate::disk::File;
+use super::segment::damaged;
+use crate::disk::{STEP_BYTES, SoleHandle};
 
 const DELETED: u32 = u32::MAX;
 
@@ -90,7 +90,7 @@ impl Rows {
 pub(super) struct Journal {
     pub number: u32,
     path: PathBuf,
-    file: Arc<dyn File>,
+    file: Arc<SoleHandle>,
     /// The end of the last change. After a crash, the file can be longer.
     pub length: u64,
     pub checksum: u32,
@@ -102,7 +102,7 @@ impl Journal {
     pub(super) fn new(
         number: u32,
         path: PathBuf,
-        file: Arc<dyn File>,
+        file: Arc<SoleHandle>,
         length: u64,
         checksum: u32,
     ) -> Journal {
@@ -132,7 +132,7 @@ impl Journal {
     /// Durably appends encoded changes, and returns the longer journal.
     pub(super) fn append(&self, changes: &[u8]) -> Result<Journal> {
         let mut length = self.length;
-        for piece in changes.chunks(SYNC_BYTES as usize) {
+        for piece in changes.chunks(STEP_BYTES as usize) {
             self.file.write_at(piece, length)?;
             self.file.sync()?;
             length += piece.len() as u64;

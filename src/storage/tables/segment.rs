@@ -19,7 +19,7 @@ use crc32c::crc32c;
 use kv_base::Fault;
 use kv_base::tables::Result;
 
-use crate::disk::File;
+use crate::disk::{STEP_BYTES, SoleHandle};
 
 pub(super) const KEY_BYTES: usize = 12;
 pub(super) type Key = [u8; KEY_BYTES];
@@ -42,9 +42,6 @@ const LOST: u64 = 1 << BLOCK_RECORDS;
 
 /// Blocks are written in pieces of this size.
 const WRITE_BYTES: usize = 256 << 10;
-
-/// A file is synced after this many bytes, because one large sync would delay the log's syncs.
-pub(super) const SYNC_BYTES: u32 = 2 << 20;
 
 /// What is known about a block without reading it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +90,7 @@ pub(super) struct Entry {
 pub(super) struct Segment {
     pub number: u32,
     pub path: PathBuf,
-    pub file: Arc<dyn File>,
+    pub file: Arc<SoleHandle>,
     /// The end of the last block. After a crash, the file can be longer.
     pub length: u32,
     /// The bytes of the deleted records.
@@ -256,7 +253,7 @@ impl<'a> Appender<'a> {
         self.block_bytes += bytes;
         if self.unwritten.len() >= WRITE_BYTES {
             self.write()?;
-            if self.segment.length - self.synced >= SYNC_BYTES {
+            if u64::from(self.segment.length - self.synced) >= STEP_BYTES {
                 self.segment.file.sync()?;
                 self.synced = self.segment.length;
             }
