@@ -20,9 +20,10 @@ use super::install::Installer;
 use crate::log::entry;
 use crate::log::entry::SnapshotMeta;
 
-/// The receiver of a snapshot syncs after this many bytes, because one large sync would delay the writes of every log
-/// on the same disk.
-const SYNC_BYTES: u64 = 2 << 20;
+/// The receiver of a snapshot flushes and checks the free space after a sixteenth of what it has, within these limits. So
+/// a step stays below the space at which a disk is low, and a large snapshot pays for few flushes.
+const MIN_FLUSH_BYTES: u64 = 2 << 20;
+const MAX_FLUSH_BYTES: u64 = 16 << 20;
 
 /// openraft's snapshot data: a snapshot from another member, or `None` for this member's own state. That is read only
 /// when the snapshot is sent.
@@ -43,7 +44,7 @@ pub(crate) struct Receiver {
     installer: Arc<Installer>,
     import: Import,
     offset: u64,
-    synced: u64,
+    flushed: u64,
     start: Instant,
     _active: ActiveTransfer,
     durations: Histogram,
@@ -87,7 +88,7 @@ impl Installer {
             installer: self.clone(),
             import: Import::new(),
             offset: 0,
-            synced: 0,
+            flushed: 0,
             start: Instant::now(),
             _active: ActiveTransfer::new(
                 metrics::SNAPSHOT_RECEIVE_INFLIGHTS.with_label_values(&[from]),
@@ -124,12 +125,13 @@ impl Receiver {
         let index = applied.map_or(0, |applied| applied.index);
         let tables = self.successor.tables();
         tables.write(batch, index);
-        if self.offset - self.synced >= SYNC_BYTES {
+        if self.offset - self.flushed >= (self.flushed / 16).clamp(MIN_FLUSH_BYTES, MAX_FLUSH_BYTES)
+        {
             let timer = metrics::SNAP_DB_FSYNC.start_timer();
             tables.flush()?;
             timer.observe_duration();
             self.installer.check_space(self.offset)?;
-            self.synced = self.offset;
+            self.flushed = self.offset;
         }
         Ok(())
     }
