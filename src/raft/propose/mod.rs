@@ -47,6 +47,8 @@ use crate::state::apply::Adapter;
 /// The maximum number of log entries in flight while this member is the only voter. A higher limit would give smaller
 /// entries, not more throughput.
 const ENTRIES_IN_FLIGHT: usize = 4;
+/// Replaces [`ENTRIES_IN_FLIGHT`] while the entries are full, so that each sync takes more of them.
+const FULL_ENTRIES_IN_FLIGHT: usize = 8;
 /// The maximum number of log entries in flight if there are other voters. It is lower, because each entry then costs a
 /// sync and several messages on every member.
 const ENTRIES_IN_FLIGHT_TO_OTHERS: usize = 2;
@@ -85,6 +87,8 @@ impl Proposer {
         let mut queue = Queue::default();
         let mut in_flight = FuturesUnordered::<Submission>::new();
         let (mut is_paused, mut pause) = (false, FIRST_PAUSE);
+        // True if the last entry has left proposals in the queue.
+        let mut was_full = false;
         loop {
             let to = match route.borrow_and_update().route() {
                 // An entry of a new term can be applied before its leader is reported. A proposal for the old leader
@@ -92,10 +96,12 @@ impl Proposer {
                 Route::To { term, .. } if term < *self.terms.borrow() => Route::Nowhere,
                 to => to,
             };
-            let max_in_flight = if self.log.is_sole_voter() {
-                ENTRIES_IN_FLIGHT
-            } else {
+            let max_in_flight = if !self.log.is_sole_voter() {
                 ENTRIES_IN_FLIGHT_TO_OTHERS
+            } else if was_full {
+                FULL_ENTRIES_IN_FLIGHT
+            } else {
+                ENTRIES_IN_FLIGHT
             };
             while let Ok(waiting) = self.queue.try_recv() {
                 queue.push(waiting);
@@ -108,6 +114,7 @@ impl Proposer {
                 is_paused = matches!(to, Route::Here { .. }) && self.log.has_backlog();
                 if !is_paused && let Some(submission) = self.send_entry(to, &mut queue).await {
                     in_flight.push(submission);
+                    was_full = !queue.is_empty();
                 } else {
                     break;
                 }
