@@ -32,6 +32,7 @@ pub async fn convert<T: Send + 'static>(
 /// The caller owns its job until it starts, so that a cancelled call frees it at once.
 type Job = Mutex<Option<Box<dyn FnOnce() + Send>>>;
 
+#[derive(Clone)]
 pub struct Workers(Arc<Mutex<State>>);
 
 struct State {

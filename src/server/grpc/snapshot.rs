@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use aws_lc_rs::digest;
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use futures_util::{Stream, stream};
 use http::HeaderMap;
 use kv_api::encoded::Encoded;
@@ -16,12 +16,12 @@ use tracing::info;
 use super::Result;
 use crate::call::Call;
 pub(crate) use crate::member::export::Format;
-use crate::member::export::Snapshot;
+use crate::member::export::{READ_AHEAD_BYTES, Snapshot};
 
 /// Bytes of snapshot data in one response message.
 const CHUNK_BYTES: usize = 32 << 10;
 /// Bytes of the memory budget that are reserved for buffers while a snapshot is sent to a client.
-const BUFFER_BYTES: usize = 4 << 20;
+const BUFFER_BYTES: usize = (4 << 20) + READ_AHEAD_BYTES;
 /// Bytes of the memory budget that are reserved for each lease in a snapshot, in addition to `BUFFER_BYTES`.
 const LEASE_BYTES: usize = 32;
 
@@ -60,8 +60,7 @@ pub(crate) async fn snapshot(
     let sender = Sender {
         call,
         snapshot,
-        gathered: BytesMut::new(),
-        drained: false,
+        unsent: Some(Bytes::new()),
         remaining,
         digest: digest::Context::new(&digest::SHA256),
         start: Instant::now(),
@@ -78,9 +77,8 @@ pub(crate) async fn snapshot(
 struct Sender {
     call: Call,
     snapshot: Snapshot,
-    gathered: BytesMut,
-    /// True once all data of the snapshot has been read from the export.
-    drained: bool,
+    /// The bytes that are read, and not sent yet. `None` after the last ones.
+    unsent: Option<Bytes>,
     remaining: u64,
     digest: digest::Context,
     start: Instant,
@@ -89,36 +87,36 @@ struct Sender {
 
 impl Sender {
     async fn next(&mut self) -> Result<Encoded> {
-        while self.gathered.len() < CHUNK_BYTES && !self.drained {
-            let (admin, client) = (&self.call.member.admin, self.call.account());
-            match admin.read_snapshot(&self.snapshot, client).await? {
-                Some(bytes) => self.gathered.extend_from_slice(&bytes),
-                None => self.drained = true,
+        let mut blob = Vec::with_capacity(CHUNK_BYTES);
+        while let Some(unsent) = &mut self.unsent
+            && blob.len() < CHUNK_BYTES
+        {
+            let length = unsent.len().min(CHUNK_BYTES - blob.len());
+            blob.extend_from_slice(&unsent[..length]);
+            unsent.advance(length);
+            if unsent.is_empty() {
+                self.unsent = self.snapshot.read().await?;
             }
         }
-        let blob = if self.gathered.is_empty() {
-            self.finish()
-        } else {
-            let length = self.gathered.len().min(CHUNK_BYTES);
-            let blob = self.gathered.split_to(length);
-            self.digest.update(&blob);
-            self.remaining -= length as u64;
-            blob.freeze()
-        };
+        self.digest.update(&blob);
+        self.remaining -= blob.len() as u64;
+        if blob.is_empty() {
+            blob = self.finish();
+        }
         message::write(&SnapshotResponse {
             header: self.call.member.optional_header(),
             remaining_bytes: self.remaining,
-            blob: blob.into(),
+            blob,
             version: self.snapshot.version.clone(),
         })
     }
 
     /// Returns the last message of the snapshot: the digest of all earlier messages.
-    fn finish(&mut self) -> Bytes {
+    fn finish(&mut self) -> Vec<u8> {
         self.done = true;
         let took = self.start.elapsed();
         metrics::BACKEND_SNAPSHOT.observe(took.as_secs_f64());
         info!(took = %text::format_duration(took), "successfully sent database snapshot to client");
-        Bytes::copy_from_slice(self.digest.clone().finish().as_ref())
+        self.digest.clone().finish().as_ref().to_vec()
     }
 }

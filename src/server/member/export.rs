@@ -7,12 +7,13 @@ use bytes::Bytes;
 use kv_api::error::{ApiError, Error};
 use kv_base::tables::View;
 use kv_etcd_files::export::{Database, has_v2_data};
-use kv_net::flow::{Account, Charge};
+use kv_net::flow::{Account, Charge, Workers};
 use kv_runtime::blocking::blocking;
 use kv_runtime::task::{Task, spawn};
 use kv_state::auth::Who;
 use kv_state::machine::snapshot::Export;
 use kv_state::mvcc::record::Record;
+use kv_storage::tables::Tables;
 use parking_lot::Mutex;
 use tracing::warn;
 
@@ -20,6 +21,9 @@ use super::Admin;
 
 /// How often a running snapshot is checked for delaying a compaction.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The memory of the step that is read ahead: a mebibyte, and the record that exceeds it.
+pub(crate) const READ_AHEAD_BYTES: usize = 2 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Format {
@@ -30,12 +34,45 @@ pub(crate) enum Format {
     AnyEtcd,
 }
 
-/// A snapshot that a client reads with [`Admin::read_snapshot`].
+/// A snapshot that a client reads.
 pub(crate) struct Snapshot {
-    /// Shared with the timer, and with the blocking threads that read the export.
-    export: Arc<Mutex<Export>>,
+    steps: Steps,
+    /// Reads the next bytes while the last ones are hashed and sent.
+    next: Task<Result<Option<Bytes>, Error>>,
     _timer: Task,
     pub(crate) version: String,
+}
+
+impl Snapshot {
+    /// Returns the next bytes, or `None` at the end. Must not be called after that, or after an error.
+    pub(crate) async fn read(&mut self) -> Result<Option<Bytes>, Error> {
+        let read = (&mut self.next).await.or(Err(ApiError::Stopped))??;
+        if read.is_some() {
+            self.next = self.steps.read_ahead();
+        }
+        Ok(read)
+    }
+}
+
+/// Runs the steps of an export on blocking threads, in the turns of its client.
+#[derive(Clone)]
+struct Steps {
+    /// Shared with the timer.
+    export: Arc<Mutex<Export>>,
+    tables: Arc<Tables>,
+    scans: Workers,
+    client: Arc<Account>,
+}
+
+impl Steps {
+    async fn run<T: Send + 'static>(self, step: fn(&mut Export, &dyn View) -> T) -> T {
+        let read = move || step(&mut self.export.lock(), &*self.tables);
+        self.scans.run(&self.client, read).await
+    }
+
+    fn read_ahead(&self) -> Task<Result<Option<Bytes>, Error>> {
+        spawn("snapshot reader", self.clone().run(Export::next))
+    }
 }
 
 impl Admin {
@@ -68,39 +105,25 @@ impl Admin {
             }
             Ok::<_, ApiError>((export, machine.storage_version()))
         })?;
-        memory.set(export.held());
-        let (export, client) = (Arc::new(Mutex::new(export)), memory.account());
-        while !self.step(client, &export, Export::measure).await? {}
+        memory.set(export.held() + READ_AHEAD_BYTES);
+        let export = Arc::new(Mutex::new(export));
+        let steps = Steps {
+            export: export.clone(),
+            tables: node.tables().clone(),
+            scans: self.scans.clone(),
+            client: memory.account().clone(),
+        };
+        while !steps.clone().run(Export::measure).await? {}
         let bytes = export.lock().total().unwrap_or(0);
         let (node, size) = (node.clone(), node.tables().live());
-        let timer = give_up_slow(export.clone(), move || node.has_urgent_compaction(size));
+        let timer = give_up_slow(export, move || node.has_urgent_compaction(size));
         let snapshot = Snapshot {
-            export,
+            next: steps.read_ahead(),
+            steps,
             _timer: spawn("snapshot timer", timer),
             version,
         };
         Ok((snapshot, bytes))
-    }
-
-    /// Returns the next bytes of a snapshot, or `None` at its end.
-    pub(crate) async fn read_snapshot(
-        &self,
-        snapshot: &Snapshot,
-        client: &Arc<Account>,
-    ) -> Result<Option<Bytes>, Error> {
-        self.step(client, &snapshot.export, Export::next).await
-    }
-
-    /// Runs a step of `export` on a blocking thread.
-    async fn step<T: Send + 'static>(
-        &self,
-        client: &Arc<Account>,
-        export: &Arc<Mutex<Export>>,
-        step: fn(&mut Export, &dyn View) -> Result<T, Error>,
-    ) -> Result<T, Error> {
-        let (tables, export) = (self.node.tables().clone(), export.clone());
-        let read = move || step(&mut export.lock(), &*tables);
-        self.scans.run(client, read).await
     }
 }
 
