@@ -1,7 +1,7 @@
 //! Runs a load: sends requests on schedule, records their latencies, and shows the progress.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -148,7 +148,8 @@ impl Run {
         } else {
             clients
         };
-        let pacer = Pacer::new(plan);
+        // The schedule begins once the workers exist. Allocating them takes milliseconds, which would count as latency.
+        let pacer = LazyLock::new(|| Pacer::new(plan));
         let workers = (0..worker_count).map(async |worker| {
             while let Some((n, due)) = pacer.next().await {
                 let due = if plan.is_open { due } else { Instant::now() };
