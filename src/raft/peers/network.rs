@@ -228,12 +228,17 @@ impl RaftNetworkV2<Types> for Client {
         let sender = Sender::new(&network.state, &network.retention, vote, &snapshot.meta, to);
         // Use a new connection, because the connection of an earlier snapshot transfer may still hang.
         let link = network.links.separate(to, Lane::Snapshot);
-        let vote = tokio::select! {
+        let sent = tokio::select! {
             sent = sender.send(&link) => sent,
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
-        let vote = vote.map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))?;
-        Ok(SnapshotResponse::new(vote))
+        let theirs = sent.map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))?;
+        if theirs == vote {
+            // The member has acknowledged all entries of the snapshot, and they are committed.
+            let (term, last) = (vote.leader_id().term(), snapshot.meta.last_log_id);
+            network.links.followed.accepted(to, term, last, last);
+        }
+        Ok(SnapshotResponse::new(theirs))
     }
 
     async fn transfer_leader(

@@ -4,7 +4,9 @@ use bytes::BytesMut;
 use kv_state::machine::snapshot;
 use kv_state::machine::snapshot::Export;
 use kv_state::mvcc::{HashScan, Progress};
+use openraft::network::RPCOption;
 use openraft::storage::RaftStateMachine;
+use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use tonic::{Code, Status};
 
 use super::restore::export;
@@ -12,6 +14,7 @@ use super::space::{LOW, large_disk, leave_free};
 use super::*;
 use crate::log::retention::Retention;
 use crate::peers::link::{Answer, Ask, Link, Links};
+use crate::peers::network::Network;
 use crate::peers::sender::{CHUNK_TIMEOUT, Sender};
 use crate::peers::wire;
 use crate::peers::wire::Frames;
@@ -271,6 +274,14 @@ fn transfer(node: &Node) -> (Sender, Link, DuplexStream) {
 }
 
 fn transfer_with(node: &Node, retention: &Arc<Retention>) -> (Sender, Link, DuplexStream) {
+    let (links, far) = one_connection(node);
+    let meta = state::snapshot::meta(&node.machine()).expect("it has members");
+    let sender = Sender::new(node.state(), retention, node.vote(), &meta, 2);
+    (sender, links.separate(2, Lane::Snapshot), far)
+}
+
+/// Returns links of `node` that can open one connection, and its far end.
+fn one_connection(node: &Node) -> (Links, DuplexStream) {
     let (near, far) = tokio::io::duplex(1 << 16);
     let links = Links::new(
         node.identity(),
@@ -279,9 +290,38 @@ fn transfer_with(node: &Node, retention: &Arc<Retention>) -> (Sender, Link, Dupl
         Duration::from_secs(10),
         Supervisor::new(Threads::current()).group(Group::Node),
     );
+    (links, far)
+}
+
+/// Otherwise, the member could start with an older copy of its data, and would never be sent the entries again.
+#[tokio::test]
+async fn leader_expects_a_member_to_keep_an_installed_snapshot() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options()).await;
+    put_at(&node, "k", "v").await;
+    let (links, far) = one_connection(&node);
+    let links = Arc::new(links);
+    let mut network = Network {
+        links: links.clone(),
+        state: node.state().clone(),
+        retention: Arc::default(),
+        log: node.log().clone(),
+    };
+    let mut client = network.new_client(2, &entry::Peer::default()).await;
     let meta = state::snapshot::meta(&node.machine()).expect("it has members");
-    let sender = Sender::new(node.state(), retention, node.vote(), &meta, 2);
-    (sender, links.separate(2, Lane::Snapshot), far)
+    let last = entry::log_id_record(&meta.last_log_id.expect("it has entries"));
+    let snapshot = entry::Snapshot {
+        meta,
+        snapshot: Content(None),
+    };
+    let option = RPCOption::new(CHUNK_TIMEOUT);
+    let sent = client.full_snapshot(node.vote(), snapshot, std::future::pending(), option);
+    tokio::select! {
+        sent = sent => sent.expect("all chunks are accepted"),
+        () = receive(far, async |_| {}) => panic!("the connection has ended"),
+    };
+    assert_eq!(links.followed.acknowledged(2).0, last);
+    node.shutdown().await;
 }
 
 /// A snapshot transfer to a member that does not answer would needlessly delay the purging of the log.
