@@ -101,9 +101,12 @@ impl Computer {
             if behind > PAUSE {
                 tokio::time::advance(behind).await;
             }
-            // Run the ready tasks even if the clock does not advance.
-            tokio::task::yield_now().await;
-            tokio::time::sleep_until(until).await;
+            if Instant::now() < until {
+                tokio::time::sleep_until(until).await;
+            } else {
+                // Run the ready tasks even if the clock does not advance.
+                tokio::task::yield_now().await;
+            }
         });
         SimScheduler::set(None);
     }
