@@ -86,7 +86,8 @@ pub struct Member {
     /// IDs that the member must not use again, because it lost its votes and acknowledged entries from that time.
     pub forgotten: BTreeSet<u64>,
     /// The disk that is not mounted, and the member ID that belongs to it.
-    unmounted: Option<(SimDisk, Option<u64>)>,
+    /// The ID is repeated unless that disk had already lost data.
+    unmounted: Option<(SimDisk, Option<u64>, Option<u64>)>,
     process: Process,
 }
 
@@ -164,10 +165,10 @@ impl Member {
     pub fn forget(&mut self, seed: u64, loss: Loss) {
         // Stop using another member's flags: without its own data, this server would become that member.
         self.borrowed = None;
-        self.forgotten.extend(self.id);
+        let intact = self.id.filter(|id| self.forgotten.insert(*id));
         if matches!(loss, Loss::Disk | Loss::DiskForNow) {
             let lost = std::mem::replace(&mut self.disk, SimDisk::new(seed));
-            self.unmounted = (loss == Loss::DiskForNow).then_some((lost, self.id));
+            self.unmounted = (loss == Loss::DiskForNow).then_some((lost, self.id, intact));
             return;
         }
         let log = data_dir(self.host).join("member/wal");
@@ -194,9 +195,9 @@ impl Member {
 
     /// Mounts the missing disk over the one in use. The server must be down.
     pub fn mount(&mut self) {
-        if let Some((disk, id)) = self.unmounted.take() {
+        if let Some((disk, id, intact)) = self.unmounted.take() {
             self.forgotten.extend(self.id);
-            if let Some(id) = id {
+            if let Some(id) = intact {
                 self.forgotten.remove(&id);
             }
             (self.disk, self.id) = (disk, id);
