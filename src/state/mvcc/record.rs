@@ -81,7 +81,7 @@ impl Record {
 }
 
 /// Appends a stored revision as etcd hashes it: etcd's key for the revision, then the encoded `KeyValue`. Returns the
-/// revision and the key that it changed. This takes half of the time of [`Record::parse`].
+/// revision and the key that it changed. This is much faster than [`Record::parse`].
 pub(super) fn append_for_hash<'a>(
     out: &mut Vec<u8>,
     (key, value): &'a Pair,
