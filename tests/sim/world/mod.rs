@@ -772,16 +772,18 @@ impl World {
         let Some(newest) = nodes.iter().max_by_key(|node| applied(node)) else {
             return Some("no member is up".into());
         };
-        // Ignore members that were removed while they were down: they may never learn of it.
-        let is_member = |node: &Node| {
-            let id = node.identity().member_id;
-            newest.query_local(|machine| machine.cluster.member(id).is_some())
+        // Ignore members that were removed while they were down: they may never learn of it. The same holds for a server
+        // that was admitted while it had another member's flags, because nobody connects to its own address.
+        let listed_node = |server: &Member| {
+            let node = server.node()?;
+            let (id, url) = (node.identity().member_id, member::url(server.address()));
+            let is_listed = newest.query_local(|machine| {
+                let member = machine.cluster.member(id);
+                member.is_some_and(|member| member.peer_ur_ls.contains(&url))
+            });
+            is_listed.then_some(node)
         };
-        let present: Vec<Node> = nodes
-            .iter()
-            .filter(|node| is_member(node))
-            .cloned()
-            .collect();
+        let present: Vec<Node> = self.members.values().filter_map(listed_node).collect();
         if present.is_empty()
             || present.len() < newest.query_local(|machine| machine.cluster.members().count())
         {
