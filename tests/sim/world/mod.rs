@@ -773,7 +773,7 @@ impl World {
             return Some("no member is up".into());
         };
         // Ignore members that were removed while they were down: they may never learn of it. The same holds for a server
-        // that was admitted while it had another member's flags, because nobody connects to its own address.
+        // that was admitted while it had another member's flags, because no member connects to its own address.
         let listed_node = |server: &Member| {
             let node = server.node()?;
             let (id, url) = (node.identity().member_id, member::url(server.address()));
