@@ -94,7 +94,7 @@ impl Endpoint {
         mut request: http::Request<B>,
     ) -> io::Result<http::Response<Incoming>>
     where
-        B: http_body::Body<Data: Send, Error: std::error::Error + Send + Sync> + Send + 'static,
+        B: http_body::Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static,
     {
         let authority = self.target.address.authority();
         let host = HeaderValue::from_str(&authority).map_err(io::Error::other)?;

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::{HeaderMap, Request, Response, StatusCode, header};
 use http_body::Body;
+use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
@@ -103,18 +105,22 @@ impl Dialer {
     }
 
     /// Opens a connection for HTTP/2 or HTTP/1.1.
-    pub async fn connect(&self, to: &Target, http2: bool) -> io::Result<Stream> {
-        let connecting = Stream::connect(&to.address, self.from);
-        let connected = tokio::time::timeout(self.limit.unwrap_or(Duration::MAX), connecting).await;
-        let stream = connected.unwrap_or_else(|_| Err(io::ErrorKind::HostUnreachable.into()))?;
-        if let Some(timeout) = self.ack_timeout {
-            stream.set_ack_timeout(timeout)?;
-        }
-        if to.is_secure {
-            self.tls.connect(stream, &to.address.host(), http2).await
-        } else {
-            Ok(stream)
-        }
+    pub fn connect<'a>(&'a self, to: &'a Target, http2: bool) -> BoxFuture<'a, io::Result<Stream>> {
+        Box::pin(async move {
+            let connecting = Stream::connect(&to.address, self.from);
+            let connected =
+                tokio::time::timeout(self.limit.unwrap_or(Duration::MAX), connecting).await;
+            let stream =
+                connected.unwrap_or_else(|_| Err(io::ErrorKind::HostUnreachable.into()))?;
+            if let Some(timeout) = self.ack_timeout {
+                stream.set_ack_timeout(timeout)?;
+            }
+            if to.is_secure {
+                self.tls.connect(stream, &to.address.host(), http2).await
+            } else {
+                Ok(stream)
+            }
+        })
     }
 
     /// Fetches the page at `path`, within `timeout`.
@@ -148,7 +154,7 @@ impl Dialer {
     /// Sends a request on a new connection. The response may upgrade it to another protocol.
     pub async fn send<B>(&self, to: &Target, request: Request<B>) -> io::Result<Response<Incoming>>
     where
-        B: Body<Data: Send, Error: std::error::Error + Send + Sync> + Send + 'static,
+        B: Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static,
     {
         Dialer::send_on(self.connect(to, false).await?, request).await
     }
@@ -156,15 +162,29 @@ impl Dialer {
     /// Sends a request on a connection that was opened for it.
     pub async fn send_on<B>(stream: Stream, request: Request<B>) -> io::Result<Response<Incoming>>
     where
-        B: Body<Data: Send, Error: std::error::Error + Send + Sync> + Send + 'static,
+        B: Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static,
     {
+        exchange(
+            stream,
+            request.map(|body| body.map_err(io::Error::other).boxed_unsync()),
+        )
+        .await
+    }
+}
+
+/// The body and the future are boxed, so that hyper's client is compiled only once.
+fn exchange(
+    stream: Stream,
+    request: Request<UnsyncBoxBody<Bytes, io::Error>>,
+) -> BoxFuture<'static, io::Result<Response<Incoming>>> {
+    Box::pin(async move {
         let stream = TokioIo::new(stream);
         let (mut sender, connection) = http1::handshake(stream).await.map_err(io::Error::other)?;
         // Run the HTTP connection in its own task. The task ends when the response is finished or dropped, or the
         // connection is upgraded.
         task::detach("HTTP request", connection.with_upgrades());
         sender.send_request(request).await.map_err(io::Error::other)
-    }
+    })
 }
 
 impl Page {

@@ -1,5 +1,6 @@
 //! Serves HTTP/1 or HTTP/2 on a connection. Detects the protocol from the first bytes.
 
+use std::convert::Infallible;
 use std::error::Error;
 use std::future::Future;
 use std::io;
@@ -8,19 +9,19 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http::{Request, Response};
-use http_body::Body;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use kv_runtime::task;
+use kv_runtime::task::{self, Boxed};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::flow::Kind;
 use super::remote::Remote;
+use super::rpc::body::Body;
 use super::stream::{FIRST_BYTES, Stream};
 use super::tls::Acceptor;
 use super::{outgoing, tls};
@@ -72,17 +73,40 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
 
 /// An HTTP request handler.
 pub trait Service: Send + Sync + 'static {
-    type Body: Body<Data: Send, Error: Into<Failure>> + Send + 'static;
-
     fn call(
         &self,
         request: Request<RequestBody>,
         remote: Arc<Remote>,
-    ) -> impl Future<Output = Response<Self::Body>> + Send;
+    ) -> impl Future<Output = Response<Body>> + Send;
 
     /// Returns true for health checks and metrics, which are answered even if the connection threads are blocked.
     fn is_probe(&self, _: &Request<RequestBody>) -> bool {
         false
+    }
+}
+
+/// A [`Service`] as a trait object. hyper's server is thus compiled once, and not once for each service.
+pub trait DynService: Send + Sync {
+    fn respond(
+        self: Arc<Self>,
+        request: Request<RequestBody>,
+        remote: Arc<Remote>,
+    ) -> Boxed<Result<Response<Body>, Infallible>>;
+
+    fn is_probe(&self, request: &Request<RequestBody>) -> bool;
+}
+
+impl<S: Service> DynService for S {
+    fn respond(
+        self: Arc<S>,
+        request: Request<RequestBody>,
+        remote: Arc<Remote>,
+    ) -> Boxed<Result<Response<Body>, Infallible>> {
+        Box::pin(async move { Ok(self.call(request, remote).await) })
+    }
+
+    fn is_probe(&self, request: &Request<RequestBody>) -> bool {
+        Service::is_probe(self, request)
     }
 }
 
@@ -138,9 +162,9 @@ impl Settings {
 
 /// Serves an already established stream until it closes: with HTTP/2 if the settings allow it, or else with HTTP/1.
 #[cfg(feature = "testing")]
-pub async fn serve_stream<S: Service>(
+pub async fn serve_stream(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    service: Arc<S>,
+    service: Arc<dyn DynService>,
     settings: Settings,
     stop: CancellationToken,
 ) {
@@ -159,8 +183,8 @@ pub async fn serve_stream<S: Service>(
 }
 
 /// Everything that is needed to serve one accepted connection, apart from its socket.
-pub(crate) struct Connection<S> {
-    pub(crate) service: Arc<S>,
+pub(crate) struct Connection {
+    pub(crate) service: Arc<dyn DynService>,
     pub(crate) settings: Settings,
     pub(crate) remote: Arc<Remote>,
     pub(crate) tls: Option<Arc<Acceptor>>,
@@ -170,7 +194,7 @@ pub(crate) struct Connection<S> {
 
 pub(crate) type Failure = Box<dyn Error + Send + Sync>;
 
-impl<S: Service> Connection<S> {
+impl Connection {
     pub(crate) async fn run(self, mut stream: Stream) -> Result<(), Failure> {
         let deadline = Instant::now() + tls::TIMEOUT;
         match self.greet(&mut stream).await? {
@@ -245,13 +269,7 @@ impl<S: Service> Connection<S> {
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let (service, remote) = (self.service, self.remote.clone());
-        let handler = service_fn(move |request: Request<Incoming>| {
-            let (service, remote) = (service.clone(), remote.clone());
-            // Box the call at once: it has kilobytes, and hyper moves it several times.
-            task::boxed(async move {
-                Ok::<_, std::convert::Infallible>(service.call(request, remote).await)
-            })
-        });
+        let handler = service_fn(move |request| service.clone().respond(request, remote.clone()));
         let stopped = self.stop.cancelled();
         if http2 {
             let (io, sender) = outgoing::gather(io);

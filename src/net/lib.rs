@@ -31,7 +31,7 @@ pub use dial::{Dialer, Page};
 pub use dns::lookup_srv;
 #[cfg(feature = "testing")]
 pub use http::serve_stream;
-pub use http::{RequestBody, Service, Settings};
+pub use http::{DynService, RequestBody, Service, Settings};
 pub use listen::{Bound, raise_file_limit, serve};
 pub use pool::Pool;
 pub use remote::Remote;

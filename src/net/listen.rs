@@ -11,7 +11,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use kv_base::os_text;
-use kv_runtime::task::{Tracker, boxed};
+use kv_runtime::task::{Boxed, Tracker, boxed};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use super::connections::{Slot, Source, connection_limit};
-use super::http::{Connection, PREFACE, Service, Settings};
+use super::http::{Connection, DynService, PREFACE, Settings};
 use super::remote::Remote;
 use super::stream::{FIRST_BYTES, Stream};
 use super::url::Url;
@@ -190,22 +190,22 @@ fn is_served(path: &Path) -> bool {
 }
 
 /// Accepts connections until `stop`, then waits until all of them have ended.
-pub async fn serve<S: Service>(
+pub fn serve(
     bound: Bound,
-    service: Arc<S>,
+    service: Arc<dyn DynService>,
     settings: Settings,
     stop: CancellationToken,
-) -> io::Result<()> {
-    serve_with(bound, service, settings, stop, run).await
+) -> Boxed<io::Result<()>> {
+    boxed(serve_with(bound, service, settings, stop, run))
 }
 
 /// Like [`serve`], but `run` creates the task for each connection.
-pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'static>(
+pub(super) async fn serve_with<F: Future<Output = ()> + Send + 'static>(
     bound: Bound,
-    service: Arc<S>,
+    service: Arc<dyn DynService>,
     settings: Settings,
     stop: CancellationToken,
-    run: impl FnOnce(Connection<S>, Accepted) -> F + Clone + Send + 'static,
+    run: impl FnOnce(Connection, Accepted) -> F + Clone + Send + 'static,
 ) -> io::Result<()> {
     let connections = Tracker::default();
     let (tls, is_plain) = (
@@ -230,7 +230,7 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
 }
 
 /// Serves a connection on the calling thread until it ends.
-pub(super) async fn run<S: Service>(connection: Connection<S>, socket: Accepted) {
+pub(super) async fn run(connection: Connection, socket: Accepted) {
     let served = match socket.register() {
         Ok(stream) => boxed(connection.run(stream)).await,
         Err(error) => Err(error.into()),

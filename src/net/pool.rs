@@ -5,14 +5,13 @@
 //! accepting thread takes back a connection that has waited too long, and answers its probes itself.
 
 use std::io;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, Response};
-use http_body::{Body, Frame};
-use http_body_util::{BodyExt, Either, StreamBody};
-use kv_runtime::task;
+use http_body::Body as _;
+use http_body_util::{BodyExt, StreamBody};
+use kv_runtime::task::{self, Boxed};
 use kv_runtime::threads::run_on;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -20,8 +19,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use super::http::{Connection, Failure};
+use super::http::{Connection, DynService};
 use super::listen::Accepted;
+use super::rpc::body::Body;
 use super::{Bound, Remote, RequestBody, Service, Settings, listen};
 
 /// How long a new connection waits for the thread that should serve it, before the accepting thread takes it back.
@@ -44,23 +44,23 @@ impl Pool {
     }
 
     /// Like [`serve`](super::serve), but the calling thread only accepts connections. The pool's threads serve them.
-    pub async fn serve<S: Service>(
+    pub fn serve(
         self,
         bound: Bound,
-        service: Arc<S>,
+        service: Arc<dyn DynService>,
         settings: Settings,
         stop: CancellationToken,
-    ) -> io::Result<()> {
+    ) -> Boxed<io::Result<()>> {
         let run =
-            move |connection: Connection<S>, socket: Accepted| self.hand_over(connection, socket);
-        listen::serve_with(bound, service, settings, stop, run).await
+            move |connection: Connection, socket: Accepted| self.hand_over(connection, socket);
+        Box::pin(listen::serve_with(bound, service, settings, stop, run))
     }
 
-    fn hand_over<S: Service>(
+    fn hand_over(
         &self,
-        connection: Connection<S>,
+        connection: Connection,
         socket: Accepted,
-    ) -> impl Future<Output = ()> + Send + use<S> {
+    ) -> impl Future<Output = ()> + Send + use<> {
         let thread = self.0.iter().min_by_key(|thread| Arc::strong_count(thread));
         let thread = thread.expect("a pool has a thread").clone();
         async move {
@@ -106,14 +106,14 @@ impl Pool {
 
 /// Serves a connection on the accepting thread, which answers only probes itself. Any other request still runs on the
 /// blocked thread. The connection is then closed, so that the client reconnects.
-struct Fallback<S> {
-    service: Arc<S>,
+struct Fallback {
+    service: Arc<dyn DynService>,
     thread: Handle,
     close: CancellationToken,
 }
 
-impl<S> Fallback<S> {
-    fn wrap(connection: Connection<S>, thread: &Handle) -> Connection<Fallback<S>> {
+impl Fallback {
+    fn wrap(connection: Connection, thread: &Handle) -> Connection {
         let close = connection.stop.child_token();
         Connection {
             service: Arc::new(Fallback {
@@ -122,34 +122,26 @@ impl<S> Fallback<S> {
                 close: close.clone(),
             }),
             stop: close,
-            settings: connection.settings,
-            remote: connection.remote,
-            tls: connection.tls,
-            is_plain: connection.is_plain,
+            ..connection
         }
     }
 }
 
-impl<S: Service> Service for Fallback<S> {
-    type Body = Either<S::Body, Piped<S::Body>>;
-
-    async fn call(
-        &self,
-        request: Request<RequestBody>,
-        remote: Arc<Remote>,
-    ) -> Response<Self::Body> {
+impl Service for Fallback {
+    async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         if self.service.is_probe(&request) {
-            return self.service.call(request, remote).await.map(Either::Left);
+            let Ok(response) = self.service.clone().respond(request, remote).await;
+            return response;
         }
         self.close.cancel();
         let (service, client) = (self.service.clone(), remote.clone());
         let call = async move {
-            let response = service.call(request, remote.clone()).await;
+            let Ok(response) = service.respond(request, remote.clone()).await;
             response.map(|body| {
                 if body.is_end_stream() {
-                    Either::Left(body)
+                    body
                 } else {
-                    Either::Right(pipe(body, remote))
+                    pipe(body, remote)
                 }
             })
         };
@@ -160,17 +152,11 @@ impl<S: Service> Service for Fallback<S> {
 /// A piped body is only one frame ahead of its connection, so that a slow client causes back-pressure at once.
 const QUEUED_FRAMES: usize = 1;
 
-type Piped<B> = StreamBody<ReceiverStream<Result<Frame<<B as Body>::Data>, Failure>>>;
-
 /// Polls a response `body` in a task on the calling thread, and returns a body that receives its frames. A streaming
 /// response does its work when it is polled, so that work then stays on this thread.
-fn pipe<B: Body<Data: Send, Error: Into<Failure>> + Send + 'static>(
-    body: B,
-    remote: Arc<Remote>,
-) -> Piped<B> {
+fn pipe(mut body: Body, remote: Arc<Remote>) -> Body {
     let (frames, received) = mpsc::channel(QUEUED_FRAMES);
     let forward = Box::pin(async move {
-        let mut body = pin!(body.map_err(Into::into));
         while let Ok(capacity) = frames.reserve().await {
             let frame = tokio::select! {
                 frame = body.frame() => frame,
@@ -183,21 +169,19 @@ fn pipe<B: Body<Data: Send, Error: Into<Failure>> + Send + 'static>(
         }
     });
     task::detach("response body", remote.in_turns(forward));
-    StreamBody::new(ReceiverStream::new(received))
+    Body::Stream(StreamBody::new(ReceiverStream::new(received)).boxed_unsync())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::path::PathBuf;
     use std::sync::atomic::AtomicUsize;
     use std::sync::atomic::Ordering::Relaxed;
     use std::sync::mpsc::channel;
     use std::thread;
 
-    use bytes::Bytes;
     use futures_util::{StreamExt, stream};
-    use http_body_util::combinators::UnsyncBoxBody;
+    use http_body::Frame;
     use kv_runtime::testing::wait::inject_delay;
     use kv_runtime::threads::Threads;
     use tempfile::TempDir;
@@ -211,12 +195,10 @@ mod tests {
     struct ThreadName;
 
     impl Service for ThreadName {
-        type Body = UnsyncBoxBody<Bytes, Infallible>;
-
-        async fn call(&self, _: Request<RequestBody>, _: Arc<Remote>) -> Response<Self::Body> {
+        async fn call(&self, _: Request<RequestBody>, _: Arc<Remote>) -> Response<Body> {
             let name = |()| format!("<{}>", thread::current().name().unwrap_or_default());
             let frames = stream::iter([()]).map(move |()| Ok(Frame::data(name(()).into())));
-            Response::new(StreamBody::new(frames).boxed_unsync())
+            Response::new(Body::forwarded(StreamBody::new(frames)))
         }
 
         fn is_probe(&self, request: &Request<RequestBody>) -> bool {
@@ -229,12 +211,10 @@ mod tests {
     struct Slow(AtomicUsize);
 
     impl Service for Slow {
-        type Body = String;
-
-        async fn call(&self, _: Request<RequestBody>, _: Arc<Remote>) -> Response<String> {
+        async fn call(&self, _: Request<RequestBody>, _: Arc<Remote>) -> Response<Body> {
             inject_delay(Duration::from_millis(1));
             self.0.fetch_add(1, Relaxed);
-            Response::default()
+            Response::new(Body::empty())
         }
     }
 

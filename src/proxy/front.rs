@@ -51,8 +51,6 @@ pub(crate) struct Front {
 }
 
 impl Service for Front {
-    type Body = Body;
-
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         headers::show(&request);
         if head::is_grpc(request.headers()) && request.version() == http::Version::HTTP_2 {
@@ -69,8 +67,6 @@ impl Service for Front {
 pub(crate) struct MetricsService(pub Arc<Front>);
 
 impl Service for MetricsService {
-    type Body = Body;
-
     async fn call(&self, request: Request<RequestBody>, _: Arc<Remote>) -> Response<Body> {
         self.0.pages.show(&request.into_parts().0).await
     }

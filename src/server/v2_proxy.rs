@@ -219,8 +219,6 @@ async fn fetch_members(dialer: &Dialer, peers: &[Url]) -> Option<(Vec<Url>, Vec<
 }
 
 impl kv_net::Service for Proxy {
-    type Body = Body;
-
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         match request.uri().path() {
             "/metrics" => answer(StatusCode::OK, EXPOSITION, metrics::text()),

@@ -6,16 +6,15 @@ use std::process::{Command, Output, Stdio};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use http::{Request, Response};
 use http_body::Frame;
-use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use kv_api::etcdserverpb::watch_request::RequestUnion;
 use kv_api::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, RangeRequest, WatchRequest,
 };
 use kv_client::{Client, Config};
+use kv_net::rpc::body::{Body, refuse};
 use kv_net::rpc::{Encoding, Method, head, message};
 use kv_net::{Bound, Remote, RequestBody, Service, Settings, Url};
 use parking_lot::Mutex;
@@ -303,8 +302,6 @@ enum Behaviour {
     LateEvents,
 }
 
-type Body = UnsyncBoxBody<Bytes, Status>;
-
 impl FaultyProxy {
     /// Starts the proxy. Returns its address and a token that stops it.
     async fn start(server: &Server, behaviour: Behaviour) -> (String, CancellationToken) {
@@ -374,7 +371,7 @@ impl FaultyProxy {
         let trailers = answer.trailers().cloned();
         let bytes = answer.to_bytes();
         let body = Full::new(bytes).with_trailers(async move { trailers.map(Ok) });
-        Response::from_parts(head, body.map_err(|never| match never {}).boxed_unsync())
+        Response::from_parts(head, Body::forwarded(body.map_err(|never| match never {})))
     }
 
     /// Forwards one watch stream and delays its responses for [`Behaviour::LateEvents`].
@@ -416,22 +413,16 @@ impl FaultyProxy {
             tokio_stream::StreamExt::map(UnboundedReceiverStream::new(stream), |response| {
                 message::encode(&response, Encoding::Identity).map(Frame::data)
             });
-        head::reply(Encoding::Identity).map(|()| StreamBody::new(frames).boxed_unsync())
+        head::reply(Encoding::Identity).map(|()| Body::forwarded(StreamBody::new(frames)))
     }
 }
 
 impl Service for FaultyProxy {
-    type Body = Body;
-
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         match Method::find(request.uri().path()) {
             Some(Method::Watch) => Arc::new(self.for_stream()).watch(request),
             Some(method) => self.unary(method, request, &remote).await,
-            None => head::refuse(&Status::unimplemented("")).map(|()| {
-                Full::default()
-                    .map_err(|never| match never {})
-                    .boxed_unsync()
-            }),
+            None => refuse(&Status::unimplemented("")),
         }
     }
 }

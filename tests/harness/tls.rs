@@ -5,9 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::{Request, Response};
-use http_body_util::Full;
+use kv_net::rpc::body::Body;
 use kv_net::tls::{Acceptor, Endpoint, Options};
 use kv_net::{Bound, Dialer, Remote, RequestBody, Service, Settings, Target, Url};
 use rcgen::{
@@ -120,11 +119,9 @@ pub fn files(dir: &Path, name: &str, authority: &Authority, trusted: &Authority)
 struct Greeter;
 
 impl Service for Greeter {
-    type Body = Full<Bytes>;
-
-    async fn call(&self, _: Request<RequestBody>, remote: Arc<Remote>) -> Response<Full<Bytes>> {
+    async fn call(&self, _: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         let name = remote.common_name.clone().unwrap_or_default();
-        Response::new(Full::new(name.into()))
+        Response::new(Body::text(name))
     }
 }
 

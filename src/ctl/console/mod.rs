@@ -22,9 +22,10 @@ use std::time::Duration;
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, Full};
+use http_body_util::BodyExt;
 use kv_api::etcdserverpb::{MemberListRequest, MemberListResponse};
 use kv_client::{Client, Config};
+use kv_net::rpc::body::Body;
 use kv_net::{Remote, RequestBody};
 use kv_runtime::task;
 use parking_lot::Mutex;
@@ -68,9 +69,7 @@ pub(crate) struct Console {
 }
 
 impl kv_net::Service for Console {
-    type Body = Full<Bytes>;
-
-    async fn call(&self, request: Request<RequestBody>, _: Arc<Remote>) -> Response<Full<Bytes>> {
+    async fn call(&self, request: Request<RequestBody>, _: Arc<Remote>) -> Response<Body> {
         let answered = self.route(request).await;
         let mut response = answered.unwrap_or_else(|error| {
             respond(
@@ -91,7 +90,7 @@ impl kv_net::Service for Console {
                 .headers_mut()
                 .insert(name, HeaderValue::from_static(value));
         }
-        response.map(Full::new)
+        response.map(Body::text)
     }
 }
 

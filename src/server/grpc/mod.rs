@@ -88,8 +88,6 @@ pub(crate) struct Router {
 }
 
 impl kv_net::Service for Router {
-    type Body = Body;
-
     fn is_probe(&self, request: &Request<RequestBody>) -> bool {
         self.http.is_some() && crate::http::is_probe(request.uri().path())
     }

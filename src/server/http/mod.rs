@@ -49,8 +49,6 @@ pub(crate) const EXPOSITION: HeaderValue =
 const NOSNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
 
 impl Service for Http {
-    type Body = Body;
-
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         let path = request.uri().path();
         if self.surface == Surface::Peer {

@@ -91,8 +91,6 @@ struct Peers {
 }
 
 impl kv_net::Service for Peers {
-    type Body = Body;
-
     async fn call(&self, request: Request<RequestBody>, _: Arc<Remote>) -> Response<Body> {
         if request.uri().path() != peer_dialer::PATH {
             let text = "this member is still starting; try again later";
@@ -120,8 +118,6 @@ impl kv_net::Service for Peers {
 struct Probes;
 
 impl kv_net::Service for Probes {
-    type Body = Body;
-
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         remote.account().flow().note_call();
         pages(None, &request, request.uri().path(), &remote.account()).await

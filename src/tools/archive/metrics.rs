@@ -82,8 +82,6 @@ impl Metrics {
 }
 
 impl Service for Metrics {
-    type Body = Body;
-
     async fn call(&self, request: Request<RequestBody>, _: Arc<Remote>) -> Response<Body> {
         match request.uri().path() {
             "/metrics" => answer(StatusCode::OK, TEXT, self.text()),

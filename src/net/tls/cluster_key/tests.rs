@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::{fs, io};
 
-use bytes::Bytes;
 use http::{Request, Response};
-use http_body_util::Full;
 use kv_runtime::task;
 use kv_runtime::testing::wait::block_until;
 use rustls::pki_types::UnixTime;
@@ -15,6 +13,7 @@ use tempfile::NamedTempFile;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
+use crate::rpc::body::Body;
 use crate::tls::reloading::SETTLED_AFTER;
 use crate::tls::{Acceptor, Endpoint, Mismatch, Options, mismatch};
 use crate::{Bound, Dialer, Remote, RequestBody, Service, Target, Url};
@@ -36,10 +35,8 @@ impl TimeProvider for Calendar {
 struct Empty;
 
 impl Service for Empty {
-    type Body = Full<Bytes>;
-
-    async fn call(&self, _: Request<RequestBody>, _: Arc<Remote>) -> Response<Full<Bytes>> {
-        Response::default()
+    async fn call(&self, _: Request<RequestBody>, _: Arc<Remote>) -> Response<Body> {
+        Response::new(Body::empty())
     }
 }
 
