@@ -1,4 +1,4 @@
-//! The client's gRPC codec. Requests are already encoded. Responses are checked against a size limit and decoded.
+//! The client's gRPC codec. It passes encoded messages, so that tonic's code is compiled once for all methods.
 
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::StreamExt;
 use kv_api::error::Detailed;
+use kv_runtime::task::Boxed;
 use tokio_stream::Stream;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Status, Streaming};
@@ -15,12 +16,13 @@ use crate::error::Error;
 
 /// The responses of an open stream.
 pub struct Responses<R> {
-    stream: Streaming<R>,
+    stream: Streaming<Bytes>,
     /// Resolves when the stream should be reopened on another server, because its server is unhealthy or was removed.
-    failover: Pin<Box<dyn Future<Output = Status> + Send>>,
+    failover: Boxed<Status>,
+    message: PhantomData<fn() -> R>,
 }
 
-impl<R> Stream for Responses<R> {
+impl<R: prost::Message + Default> Stream for Responses<R> {
     type Item = Result<R, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -30,17 +32,18 @@ impl<R> Stream for Responses<R> {
                 .as_mut()
                 .poll(cx)
                 .map(|status| Some(Err(status.into()))),
-            ready => ready.map_err(Error::from),
+            Poll::Ready(next) => Poll::Ready(next.map(|message| Ok(decode(message?)?))),
         }
     }
 }
 
-impl<R> Responses<R> {
-    pub(super) fn new(
-        stream: Streaming<R>,
-        failover: Pin<Box<dyn Future<Output = Status> + Send>>,
-    ) -> Responses<R> {
-        Responses { stream, failover }
+impl<R: prost::Message + Default> Responses<R> {
+    pub(super) fn new(stream: Streaming<Bytes>, failover: Boxed<Status>) -> Responses<R> {
+        Responses {
+            stream,
+            failover,
+            message: PhantomData,
+        }
     }
 
     /// Waits for the next response. Returns `None` once the server has ended the stream.
@@ -49,42 +52,35 @@ impl<R> Responses<R> {
     }
 }
 
-/// A codec that sends encoded bytes and decodes responses of at most `max_receive` bytes.
-pub(crate) struct Messages<R> {
-    max_receive: usize,
-    message: PhantomData<fn() -> R>,
+pub(crate) fn decode<R: prost::Message + Default>(message: Bytes) -> Result<R, Status> {
+    R::decode(message).map_err(|error| {
+        let reason = error.to_string();
+        Detailed::MalformedResponse { reason }.into()
+    })
 }
 
-impl<R> Messages<R> {
-    pub(crate) fn new(max_receive: usize) -> Messages<R> {
-        Messages {
-            max_receive,
-            message: PhantomData,
-        }
-    }
+/// A codec for encoded messages. It rejects a response of more than `max_receive` bytes.
+#[derive(Clone, Copy)]
+pub(crate) struct BytesCodec {
+    pub(crate) max_receive: usize,
 }
 
-impl<R: prost::Message + Default + 'static> Codec for Messages<R> {
+impl Codec for BytesCodec {
     type Encode = Bytes;
-    type Decode = R;
-    type Encoder = AsIs;
-    type Decoder = Limited<R>;
+    type Decode = Bytes;
+    type Encoder = BytesCodec;
+    type Decoder = BytesCodec;
 
-    fn encoder(&mut self) -> AsIs {
-        AsIs
+    fn encoder(&mut self) -> BytesCodec {
+        *self
     }
 
-    fn decoder(&mut self) -> Limited<R> {
-        Limited {
-            max: self.max_receive,
-            message: PhantomData,
-        }
+    fn decoder(&mut self) -> BytesCodec {
+        *self
     }
 }
 
-pub(crate) struct AsIs;
-
-impl Encoder for AsIs {
+impl Encoder for BytesCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -94,23 +90,15 @@ impl Encoder for AsIs {
     }
 }
 
-pub(crate) struct Limited<R> {
-    max: usize,
-    message: PhantomData<fn() -> R>,
-}
-
-impl<R: prost::Message + Default> Decoder for Limited<R> {
-    type Item = R;
+impl Decoder for BytesCodec {
+    type Item = Bytes;
     type Error = Status;
 
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<R>, Status> {
-        let (length, limit) = (buffer.remaining(), self.max);
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        let (length, limit) = (buffer.remaining(), self.max_receive);
         if length > limit {
             return Err(Detailed::ReceivedTooLarge { length, limit }.into());
         }
-        R::decode(buffer).map(Some).map_err(|error| {
-            let reason = error.to_string();
-            Detailed::MalformedResponse { reason }.into()
-        })
+        Ok(Some(buffer.copy_to_bytes(length)))
     }
 }

@@ -2,28 +2,33 @@
 //!
 //! Retries follow etcd's client. A read is retried whenever a server was unavailable. A write is retried only if it
 //! never left this process.
+//!
+//! Only encoding and decoding are generic. The rest takes bytes and returns boxed futures, so it is compiled once.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt, StreamExt};
 use http::uri::PathAndQuery;
 use kv_api::error::{ApiError, Detailed};
 use kv_api::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use kv_base::release::CLUSTER_VERSION;
 use kv_net::rpc::RetryPolicy;
 use kv_net::{Address, rpc};
+use kv_runtime::task::Boxed;
 use tokio::time::Instant;
 use tokio_stream::Stream;
 use tonic::client::Grpc;
 use tonic::metadata::{Ascii, MetadataValue};
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Status, Streaming};
 use tracing::warn;
 
 use super::Channel;
-use crate::codec::{Messages, Responses};
+use crate::codec::{BytesCodec, Responses, decode};
 use crate::endpoint::{Connection, Meter};
 use crate::error::Error;
 use crate::ranking::Preference;
@@ -37,31 +42,31 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(25);
 const AUTHENTICATE: Method<AuthenticateRequest, AuthenticateResponse> =
     Method::of(rpc::Method::Authenticate);
 
-/// Describes one RPC: its path, its message types, whether it can be retried, and which member should handle it.
-pub(crate) struct Method<Q, R> {
-    path: &'static str,
-    repeats: RetryPolicy,
-    messages: PhantomData<fn(Q) -> R>,
-}
+/// One RPC, with its message types.
+pub(crate) struct Method<Q, R>(Route, PhantomData<fn(Q) -> R>);
 
 impl<Q, R> Method<Q, R> {
     /// Describes a method of the etcd API, using the table in [`rpc::Method`].
     pub(crate) const fn of(method: rpc::Method) -> Method<Q, R> {
-        Method {
-            repeats: method.repeats(),
-            ..Method::foreign(method.path())
-        }
+        let (path, repeats) = (method.path(), method.repeats());
+        Method(Route { path, repeats }, PhantomData)
     }
 
     /// Describes a method outside the etcd API. It is treated as not idempotent.
     pub(crate) const fn foreign(path: &'static str) -> Method<Q, R> {
-        Method {
-            path,
-            repeats: RetryPolicy::Once,
-            messages: PhantomData,
-        }
+        let repeats = RetryPolicy::Once;
+        Method(Route { path, repeats }, PhantomData)
     }
+}
 
+/// The path of an RPC, whether it can be retried, and which member should handle it.
+#[derive(Clone, Copy)]
+struct Route {
+    path: &'static str,
+    repeats: RetryPolicy,
+}
+
+impl Route {
     fn preference(&self) -> Preference {
         Preference::of(self.repeats)
     }
@@ -70,6 +75,9 @@ impl<Q, R> Method<Q, R> {
         self.repeats != RetryPolicy::Once
     }
 }
+
+/// The encoded responses of a stream, and a future that resolves when the stream should move to another server.
+type OpenStream = (Streaming<Bytes>, Boxed<Status>);
 
 /// The deadline and metadata of a call.
 #[derive(Clone, Default)]
@@ -96,32 +104,40 @@ impl Channel {
         R: prost::Message + Default + 'static,
     {
         let message = Bytes::from(request.encode_to_vec());
-        let deadline = options.deadline;
-        let attempts = async {
-            tokio::select! {
-                answer = self.attempts(method, message, options) => answer,
-                error = self.refused(self.refused_limit) => Err(error),
-            }
-        };
-        let answer = until(deadline, attempts).await;
-        if matches!(answer, Err(Error::DeadlineExceeded))
-            && let Some(problem) = self.problem()
-        {
-            let error = Error::from(Detailed::NoConnectionInTime { problem });
-            self.report(method.path, None, 0, &error);
-        }
-        answer
+        Ok(decode(self.call(method.0, message, options).await?)?)
     }
 
-    async fn attempts<Q, R>(
+    fn call(
         &self,
-        method: &Method<Q, R>,
+        method: Route,
         message: Bytes,
         options: CallOptions,
-    ) -> Result<R, Error>
-    where
-        R: prost::Message + Default + 'static,
-    {
+    ) -> BoxFuture<'_, Result<Bytes, Error>> {
+        Box::pin(async move {
+            let deadline = options.deadline;
+            let attempts = async {
+                tokio::select! {
+                    answer = self.attempts(method, message, options) => answer,
+                    error = self.refused(self.refused_limit) => Err(error),
+                }
+            };
+            let answer = until(deadline, attempts).await;
+            if matches!(answer, Err(Error::DeadlineExceeded))
+                && let Some(problem) = self.problem()
+            {
+                let error = Error::from(Detailed::NoConnectionInTime { problem });
+                self.report(method.path, None, 0, &error);
+            }
+            answer
+        })
+    }
+
+    async fn attempts(
+        &self,
+        method: Route,
+        message: Bytes,
+        options: CallOptions,
+    ) -> Result<Bytes, Error> {
         let quorum = self.size() / 2 + 1;
         let mut attempt = 0;
         loop {
@@ -137,7 +153,7 @@ impl Channel {
                 return Err(error);
             }
             if self.stale_token(&error) {
-                Box::pin(self.login(options.clone())).await?;
+                self.login(options.clone()).await?;
             } else if !self.may_repeat(method.is_repeatable(), &error) {
                 return Err(error);
             }
@@ -148,16 +164,13 @@ impl Channel {
     }
 
     /// Sends the call once. Sets `peer` as soon as a server is picked, so that a failure can be logged with it.
-    async fn attempt<Q, R>(
+    async fn attempt(
         &self,
-        method: &Method<Q, R>,
+        method: Route,
         message: Bytes,
         options: &CallOptions,
         peer: &mut Option<Arc<str>>,
-    ) -> Result<R, Status>
-    where
-        R: prost::Message + Default + 'static,
-    {
+    ) -> Result<Bytes, Status> {
         self.check_size(&message)?;
         let connection = self.pick(method.preference()).await;
         *peer = Some(connection.peer.clone());
@@ -182,19 +195,19 @@ impl Channel {
         R: prost::Message + Default + 'static,
     {
         let message = Bytes::from(request.encode_to_vec());
-        self.send(connection, method.path, message, options).await
+        decode(
+            self.send(connection, method.0.path, message, options)
+                .await?,
+        )
     }
 
-    async fn send<R>(
+    async fn send(
         &self,
         connection: Connection,
         path: &'static str,
         message: Bytes,
         options: &CallOptions,
-    ) -> Result<R, Status>
-    where
-        R: prost::Message + Default + 'static,
-    {
+    ) -> Result<Bytes, Status> {
         let request = self.request(message, options)?;
         let origin = connection.origin();
         let mut grpc = Grpc::with_origin(connection, origin).max_decoding_message_size(usize::MAX);
@@ -217,28 +230,42 @@ impl Channel {
         Q: prost::Message,
         R: prost::Message + Default + 'static,
     {
-        if self.token.read().is_some() {
-            // Log in again, so that the long-lived stream starts with a fresh token.
-            self.login(options.clone()).await?;
-        }
-        let connection = tokio::select! {
-            connection = self.pick(method.preference()) => connection,
-            error = self.refused(self.refused_limit) => return Err(error),
-        };
-        let failover = self.failover(&connection.ranking, true);
-        let origin = connection.origin();
-        let mut grpc = Grpc::with_origin(connection, origin).max_decoding_message_size(usize::MAX);
-        let requests =
-            tokio_stream::StreamExt::map(requests, |message| Bytes::from(message.encode_to_vec()));
-        let request = self.request(requests, &options)?;
-        let path = PathAndQuery::from_static(method.path);
-        let mut failover = Box::pin(failover.fuse());
-        let response = tokio::select! {
-            biased;
-            response = grpc.streaming(request, path, self.codec()) => response?,
-            status = &mut failover => return Err(status.into()),
-        };
-        Ok(Responses::new(response.into_inner(), failover))
+        let requests = requests.map(|message| Bytes::from(message.encode_to_vec()));
+        let (stream, failover) = self
+            .open_stream(method.0, requests.boxed(), options)
+            .await?;
+        Ok(Responses::new(stream, failover))
+    }
+
+    fn open_stream(
+        &self,
+        method: Route,
+        requests: BoxStream<'static, Bytes>,
+        options: CallOptions,
+    ) -> BoxFuture<'_, Result<OpenStream, Error>> {
+        Box::pin(async move {
+            if self.token.read().is_some() {
+                // Log in again, so that the long-lived stream starts with a fresh token.
+                self.login(options.clone()).await?;
+            }
+            let connection = tokio::select! {
+                connection = self.pick(method.preference()) => connection,
+                error = self.refused(self.refused_limit) => return Err(error),
+            };
+            let failover = self.failover(&connection.ranking, true);
+            let origin = connection.origin();
+            let mut grpc =
+                Grpc::with_origin(connection, origin).max_decoding_message_size(usize::MAX);
+            let request = self.request(requests, &options)?;
+            let path = PathAndQuery::from_static(method.path);
+            let mut failover = failover.fuse().boxed();
+            let response = tokio::select! {
+                biased;
+                response = grpc.streaming(request, path, self.codec()) => response?,
+                status = &mut failover => return Err(status.into()),
+            };
+            Ok((response.into_inner(), failover))
+        })
     }
 
     /// Opens a server-streaming call. The client applies the deadline only to opening the stream.
@@ -294,8 +321,9 @@ impl Channel {
         Ok(())
     }
 
-    fn codec<R>(&self) -> Messages<R> {
-        Messages::new(self.max_receive)
+    fn codec(&self) -> BytesCodec {
+        let max_receive = self.max_receive;
+        BytesCodec { max_receive }
     }
 
     /// Authenticates with the configured name and password, and stores the token. Does nothing without credentials.
