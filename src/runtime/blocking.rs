@@ -4,6 +4,8 @@
 //! and must be deterministic. There, [`SimScheduler`] schedules the same work between the other tasks. The thread on which a
 //! member starts determines the mode: see `testing/scheduler.rs`.
 
+use std::any::Any;
+
 use tokio::runtime::Handle;
 
 #[cfg(any(test, feature = "testing"))]
@@ -31,6 +33,14 @@ impl SimScheduler {
 /// Runs `work` on a blocking thread, like `tokio::task::spawn_blocking`. A panic is resumed in the caller. If the
 /// runtime shuts down before the work runs, the future never completes.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let result = run_boxed(Box::new(move || Box::new(work()))).await;
+    *result.downcast().expect("the work returns a T")
+}
+
+type AnyValue = Box<dyn Any + Send>;
+
+/// This function is not generic, so that tokio's code for a task is not compiled again for each caller.
+async fn run_boxed(work: Box<dyn FnOnce() -> AnyValue + Send>) -> AnyValue {
     if SimScheduler::current().is_some() {
         tokio::task::yield_now().await;
         return work();

@@ -20,7 +20,9 @@
 use std::future::Future;
 use std::pin::Pin;
 
+use futures_util::FutureExt;
 use tokio::runtime::{Handle, Runtime};
+use tokio::task::futures::TaskLocalFuture;
 use tokio::task::{JoinError, JoinHandle, JoinSet};
 use tokio_util::task::{AbortOnDropHandle, LocalPoolHandle, TaskTracker};
 
@@ -34,8 +36,11 @@ tokio::task_local! {
     static NAME: &'static str;
 }
 
-fn named<T>(name: &'static str, task: impl Future<Output = T> + Send + 'static) -> Boxed<T> {
-    boxed(NAME.scope(name, task))
+fn named<T>(
+    name: &'static str,
+    task: impl Future<Output = T> + Send + 'static,
+) -> TaskLocalFuture<&'static str, Boxed<T>> {
+    NAME.scope(name, boxed(task))
 }
 
 /// The name of the current task, if it has one.
@@ -92,7 +97,7 @@ pub fn detach_on<T: Send + 'static>(
     thread: &Handle,
     task: impl Future<Output = T> + Send + 'static,
 ) {
-    thread.spawn(named(name, task));
+    thread.spawn(named(name, task.map(drop)));
 }
 
 /// Tasks whose owner collects their results. Dropping the set cancels them.

@@ -121,6 +121,7 @@ fn start(name: String) -> io::Result<Handle> {
 /// Starts a thread. It ends when `work` returns, or with the process.
 pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let thread = thread::Builder::new().name(name.into());
+    let work: Box<dyn FnOnce() + Send> = Box::new(work);
     thread.spawn(work).map(drop)
 }
 
