@@ -34,6 +34,7 @@ use kv_base::Fault;
 use kv_runtime::blocking::blocking;
 use kv_runtime::clock::Clock;
 use kv_runtime::supervisor::{Group, Supervisor, Tasks};
+use kv_runtime::task::Boxed;
 use kv_runtime::threads::Threads;
 use kv_storage::disk::DirLock;
 use kv_storage::free_space::FreeSpace;
@@ -181,7 +182,12 @@ async fn open_storage(
 
 impl Node {
     /// Starts the member that `options` describes, or the one that its data directory holds.
-    pub async fn start(options: Options, environment: Environment) -> Result<Node, Fault> {
+    pub fn start(options: Options, environment: Environment) -> Boxed<Result<Node, Fault>> {
+        // Without the box, each crate that awaits this future would compile all of openraft again.
+        Box::pin(Node::open_and_run(options, environment))
+    }
+
+    async fn open_and_run(options: Options, environment: Environment) -> Result<Node, Fault> {
         let config = config::config(&options.timing)?;
         let is_forced = options.force_new_cluster;
         let (options, environment, opened) = open_storage(options, environment).await?;

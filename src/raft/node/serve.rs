@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use bytes::BytesMut;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use kv_api::error::{ApiError, Error};
@@ -63,7 +64,7 @@ impl Node {
     /// Serves the requests of member `from` until the connection ends.
     pub async fn serve(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
         self.peers().connected(from);
-        let served = self.answer_requests(from, wire, true).await;
+        let served = self.answer_boxed(from, wire, true).await;
         if self.peers().disconnected(from) {
             self.peers().changed.notify_one();
             self.on_disconnect(from);
@@ -74,7 +75,17 @@ impl Node {
     /// Like [`Node::serve`], but does not record `from` as connected. Used for connections that only ask which member
     /// runs here. Their sender may belong to an earlier cluster, so they do not show that member `from` is alive.
     pub async fn answer_all(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
-        self.answer_requests(from, wire, false).await
+        self.answer_boxed(from, wire, false).await
+    }
+
+    /// Without the box, each crate that serves peers would compile the peer protocol again.
+    fn answer_boxed(
+        &self,
+        from: u64,
+        wire: Box<dyn Wire>,
+        is_addressed: bool,
+    ) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(self.answer_requests(from, wire, is_addressed))
     }
 
     async fn answer_requests(
@@ -100,26 +111,26 @@ impl Node {
         loop {
             let for_clients = MAX_CLIENT_REQUESTS - connection.clients.available_permits();
             tokio::select! {
-                            biased;
-                            () = self.stopped() => return Ok(()),
-                            Some((number, response)) = answers.next() => {
-                                write_frame(&mut out, number, &response);
-                                while let Some(Some((number, response))) = answers.next().now_or_never() {
-                                    write_frame(&mut out, number, &response);
-                                }
-                                send(&mut write, &out).await?;
-            sent.inc_by(out.len() as u64);
-                                out.clear();
-                            }
-                            next = frames.next::<PeerRequest>(), if answers.len() < MAX_PENDING_REQUESTS + for_clients => {
-                                let Some((number, request)) = next? else {
-                                    return Ok(());
-                                };
-                                let connection = connection.clone();
-                                answers.push(async move { (number, connection.respond(request).await) });
-                            }
-                            () = connection.abandoned() => return Err(io::ErrorKind::TimedOut.into()),
-                        }
+                biased;
+                () = self.stopped() => return Ok(()),
+                Some((number, response)) = answers.next() => {
+                    write_frame(&mut out, number, &response);
+                    while let Some(Some((number, response))) = answers.next().now_or_never() {
+                        write_frame(&mut out, number, &response);
+                    }
+                    send(&mut write, &out).await?;
+                    sent.inc_by(out.len() as u64);
+                    out.clear();
+                }
+                next = frames.next::<PeerRequest>(), if answers.len() < MAX_PENDING_REQUESTS + for_clients => {
+                    let Some((number, request)) = next? else {
+                        return Ok(());
+                    };
+                    let connection = connection.clone();
+                    answers.push(async move { (number, connection.respond(request).await) });
+                }
+                () = connection.abandoned() => return Err(io::ErrorKind::TimedOut.into()),
+            }
         }
     }
 
