@@ -22,7 +22,7 @@ use tonic::{Request, Status};
 use crate::harness::auth::{PASSWORD, World};
 use crate::harness::files::files_below;
 use crate::harness::rpc::{RawCodec, call, create, letter, login, put, range, watch};
-use crate::harness::{Server, TempDir, number};
+use crate::harness::{Server, TempDir, scaled};
 
 #[tokio::test]
 async fn password_change_invalidates_tokens() {
@@ -258,11 +258,10 @@ async fn names_and_passwords_are_limited_in_length_only() {
     }
 }
 
-/// `KV_WRONG_LOGINS` sets the number of failed logins; 100,000 take several minutes.
 #[tokio::test]
 async fn failed_logins_do_not_delay_reads() {
     let world = World::new().await;
-    let attempts = number("KV_WRONG_LOGINS").unwrap_or(1000);
+    let attempts = scaled(1000);
     let started = AtomicU64::new(0);
     let channels: Vec<Channel> = (0..64).map(|_| world.server.channel()).collect();
     let attacks = channels.iter().map(|channel| async {

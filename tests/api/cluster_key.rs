@@ -197,7 +197,7 @@ fn client_certificate_names_its_user() {
 #[test]
 #[ignore = "needs the real etcd: make test-compat SUITE=migration"]
 fn real_etcdctl_connects_with_a_client_certificate() {
-    let programs = std::env::var("KV_REAL_ETCD").expect("KV_REAL_ETCD");
+    let programs = std::env::var("REAL_ETCD").expect("REAL_ETCD");
     let etcdctl = format!("{programs}/3.7/etcdctl");
     check_users(TempDir::new("key-etcdctl").path(), &etcdctl);
 }

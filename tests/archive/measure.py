@@ -8,11 +8,11 @@ import sys
 import time
 from pathlib import Path
 
-from stage import KV, TIMEOUT, Stage, until
+from stage import KV, TIMEOUT, Stage, scaled, until
 
-MEGABYTES = int(os.environ.get("MEGABYTES", 1024))
-CHANGES = int(os.environ.get("CHANGES", 1_000_000))
-SECONDS = int(os.environ.get("DURATION", 30))
+MEGABYTES = scaled(1024)
+CHANGES = scaled(1_000_000)
+SECONDS = scaled(30)
 INTERVAL = 10
 # The loaded keys are not overwritten, so the data keeps its size.
 PUTS = ["bench", "put", "--prefix=load/", "--key-space-size=100000", "--conns=4", "--clients=64"]
@@ -86,7 +86,7 @@ def replay(stage):
 def main():
     missed = False
     for scenario in [replay, costs]:
-        stage = Stage(os.environ.get("KV_MINIO"))
+        stage = Stage(os.environ.get("MINIO"))
         try:
             for name, value, relation, goal in scenario(stage):
                 is_met = value < goal if relation == "<" else value > goal

@@ -9,9 +9,9 @@ import tempfile
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
-from launcher import DIRECT, TIMEOUT, Member, Ports, initial_cluster, launch, post, run, until
+from launcher import DIRECT, TIMEOUT, Member, Ports, initial_cluster, launch, post, run, scaled, until
 
-KV = os.environ["KV_BIN"]
+KV = os.environ["KV"]
 # The server, and the tool that restores it.
 OWN = [KV, "server"], [KV, "utl"]
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}

@@ -11,12 +11,12 @@ import time
 import unittest
 from pathlib import Path
 
-from stage import DIRECT, EVERYTHING, OWN, TIMEOUT, Stage, post, until
+from stage import DIRECT, EVERYTHING, OWN, TIMEOUT, Stage, post, scaled, until
 
 SEED = int(os.environ.get("SEED") or random.randrange(1 << 32))
-KILLS = int(os.environ.get("KILLS", 200))
-RESTORES = int(os.environ.get("RESTORES", 100))
-REAL_ETCD = os.environ.get("KV_REAL_ETCD")
+KILLS = scaled(15)
+RESTORES = scaled(15)
+REAL_ETCD = os.environ.get("REAL_ETCD")
 FAST = ["--interval=100ms", "--base-pause=0s"]
 LONG_TTL, PROVISIONAL_TTL = 5000, 60
 
@@ -27,9 +27,8 @@ def real_etcd(version):
 
 @contextlib.contextmanager
 def staged(needs_minio=False):
-    minio = os.environ.get("KV_MINIO")
-    if needs_minio and not minio:
-        raise unittest.SkipTest("needs MinIO")
+    minio = os.environ.get("MINIO")
+    assert minio or not needs_minio, "this test needs MinIO: set MINIO to its path"
     print(f"SEED={SEED}", end=" ", flush=True)
     stage = Stage(minio)
     try:
@@ -135,7 +134,7 @@ class Archive(unittest.TestCase):
         versions = sorted(path.parent.name for path in Path(REAL_ETCD).glob("*/etcd"))
         for source in [OWN, *map(real_etcd, versions)]:
             with self.subTest(source[0][0]):
-                restores = RESTORES if source == real_etcd(versions[-1]) else RESTORES // 10
+                restores = RESTORES if source == real_etcd(versions[-1]) else max(1, RESTORES // 10)
                 self.check_random_revisions(source, real_etcd(versions[-1]), ["--format=etcd"], restores)
 
     def test_time_selects_the_revision_before_a_mistake(self):

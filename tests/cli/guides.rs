@@ -146,8 +146,8 @@ fn backup_guide_works() {
 
 /// Runs a guide in which `etcd` and `etcdutl` are the real programs.
 fn run_guide_with_real_etcd(name: &str) {
-    let programs = std::env::var("KV_REAL_ETCD")
-        .expect("KV_REAL_ETCD, which `make test-compat SUITE=migration` sets");
+    let programs = std::env::var("REAL_ETCD")
+        .expect("REAL_ETCD, which `make test-compat SUITE=migration` sets");
     let before = format!(
         "export PATH={programs}/3.6:$PATH ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s"
     );
@@ -216,7 +216,7 @@ fn cluster_guide_has_at_most_ten_commands() {
 fn real_etcdctl_connects_to_the_cluster_of_the_guide() {
     run_cluster_guide(
         r#"
-    $ for n in 2 3 4; do as_alice 10.0.0.$n "${KV_REAL_ETCD:?}/3.7/etcdctl" get greeting --print-value-only; done
+    $ for n in 2 3 4; do as_alice 10.0.0.$n "${REAL_ETCD:?}/3.7/etcdctl" get greeting --print-value-only; done
     hello
     hello
     hello"#,

@@ -20,7 +20,7 @@ use kv_state::machine::{Context, Machine};
 
 use crate::harness::etcd_files::{Fixture, ROOT, WAL, assert_refused, ctl};
 use crate::harness::files::{contents, edit};
-use crate::harness::{Server, ask_until, number, test_seed, wait_for_moment};
+use crate::harness::{Server, ask_until, scaled, test_seed, wait_for_moment};
 
 const VERSIONS: [&str; 4] = ["3.4", "3.5", "3.6", "3.7"];
 const DB: &str = "member/snap/db";
@@ -415,12 +415,12 @@ fn incomplete_last_write_is_ignored() {
     }
 }
 
-/// The environment variable `KILLS` sets the number of interrupted imports.
+/// `SCALE` multiplies the number of interrupted imports.
 #[test]
 fn killed_import_starts_again() {
     let mut random = seeded();
     let fixture = Fixture::new("3.6").with_old_database();
-    let mut kills = number("KILLS").unwrap_or(6);
+    let mut kills = scaled(6);
     let mut longest = Duration::from_millis(20);
     while kills > 0 {
         let mut server = fixture.server("replayed");
@@ -509,7 +509,7 @@ fn damage(bytes: &mut Vec<u8>, random: &mut fastrand::Rng) -> bool {
     is_cut
 }
 
-/// The environment variable `DAMAGED` sets the number of damaged files. bbolt has no checksums, so a bit flip may
+/// `SCALE` multiplies the number of damaged files. bbolt has no checksums, so a bit flip may
 /// change one record, but must never remove one.
 #[test]
 fn damaged_directory_is_rejected_or_read_completely() {
@@ -525,7 +525,7 @@ fn damaged_directory_is_rejected_or_read_completely() {
         });
         let (db, snap) = (data.join(DB), snaps.next_back().expect("a .snap file"));
         let files = [&db, &db, &data.join(WAL), &data.join(WAL), &snap];
-        for _ in 0..number("DAMAGED").unwrap_or(200) / 4 {
+        for _ in 0..scaled(200) / 4 {
             let path = files[random.usize(..files.len())];
             println!("{version} {}", path.display());
             let (original, mut is_cut) = (fs::read(path).expect("a file"), false);
@@ -572,7 +572,7 @@ fn damaged_snapshot_is_rejected() {
     let mut random = seeded();
     let fixture = Fixture::new("3.6");
     let original = fs::read(fixture.path("snapshot.db")).expect("a file");
-    for _ in 0..number("DAMAGED").unwrap_or(200) / 20 {
+    for _ in 0..scaled(200) / 20 {
         let mut bytes = original.clone();
         let is_cut = damage(&mut bytes, &mut random);
         fs::write(fixture.path("bad.db"), &bytes).expect("a writable file");

@@ -28,7 +28,7 @@ use crate::harness::http::metric;
 use crate::harness::process::{Process, signal};
 use crate::harness::{
     LONG_REQUESTS, Server, TempDir, ask_until, binary, eventually, inject_delay,
-    inject_delay_async, number, test_seed, tls,
+    inject_delay_async, scaled, test_seed, tls,
 };
 
 /// A cluster of one member, and a client that is root if authentication is on.
@@ -324,7 +324,7 @@ fn kill_at_random(from: &Cluster, to: &Cluster, flags: &[&str], random: &mut fas
         ("Blocking", "--cut-over", 20_000),
     ];
     for (text, flag, most_us) in phases {
-        for _ in 0..number("KILLS").unwrap_or(2) {
+        for _ in 0..scaled(2) {
             let mut follow = from.follow(to, &[flags, &[flag]].concat());
             let log = follow.until(text);
             assert!(!log.contains("Error"), "{log}");
@@ -709,7 +709,7 @@ mod real_etcd {
     use super::*;
 
     fn versions() -> impl Iterator<Item = PathBuf> {
-        let dir = PathBuf::from(std::env::var_os("KV_REAL_ETCD").expect("KV_REAL_ETCD"));
+        let dir = PathBuf::from(std::env::var_os("REAL_ETCD").expect("REAL_ETCD"));
         let program = move |version| dir.join(version).join("etcd");
         let programs = ["3.4", "3.5", "3.6", "3.7"].into_iter().map(program);
         programs.inspect(|program| println!("{}", program.display()))

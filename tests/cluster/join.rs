@@ -18,7 +18,7 @@ use crate::harness::client::TIMEOUT;
 use crate::harness::cluster::{count, leader, member_id, put, same_everywhere};
 use crate::harness::tls::{Authority, files, secure};
 use crate::harness::{
-    Server, TempDir, eventually, free_port, inject_delay_async, number, test_seed,
+    Server, TempDir, eventually, free_port, inject_delay_async, scaled, test_seed,
 };
 
 const JOINED: &str = "this member has joined the cluster";
@@ -88,7 +88,7 @@ async fn four_joiners_at_once_become_voters() {
         until_voter(&servers, joiner).await;
     }
     // Only the long test has an idle machine.
-    let is_timed = number("KV_JOIN_REPLACED").is_some();
+    let is_timed = scaled(1) > 1;
     assert!(!is_timed || start.elapsed() < Duration::from_secs(60));
     assert_members(&servers).await;
 
@@ -180,7 +180,7 @@ async fn write(load: Arc<Load>) {
     }
 }
 
-/// Each replacement takes 30 seconds. `KV_JOIN_REPLACED=60` replaces each member 20 times.
+/// Each replacement takes 30 seconds. `SCALE=60` replaces each member 20 times.
 #[tokio::test]
 async fn replacements_at_new_addresses_lose_no_write() {
     let mut rng = Rng::with_seed(test_seed());
@@ -195,7 +195,7 @@ async fn replacements_at_new_addresses_lose_no_write() {
     eventually("a write", async || !load.acknowledged.lock().is_empty()).await;
 
     let mut replaced = None;
-    for round in 0..number("KV_JOIN_REPLACED").unwrap_or(1) as usize {
+    for round in 0..scaled(1) as usize {
         replaced.insert(servers.remove(0)).kill();
         let leading = leader(&servers).await;
         let mut joiner = Server::prepare_member(dir.path(), 3 + round, &[]);

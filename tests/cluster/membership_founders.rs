@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::harness::cluster::{added, count, member_id, put, restore, save};
-use crate::harness::{Server, TempDir, eventually, initial_cluster, inject_delay_async, number};
+use crate::harness::{Server, TempDir, eventually, initial_cluster, inject_delay_async, scaled};
 
 const MISMATCH: &str = "cluster ID mismatch";
 
@@ -74,7 +74,7 @@ async fn first_member_with_an_empty_disk_rejoins_and_loses_no_write() {
     let writer = |name: usize| tokio::spawn(write(servers[name].channel(), name, stop.clone()));
     let writers = [0, 1, 2].map(writer);
 
-    let (wipes, mut ids) = (number("KV_WIPES").unwrap_or(3), BTreeSet::new());
+    let (wipes, mut ids) = (scaled(3), BTreeSet::new());
     for round in 0..wipes {
         wipe(&mut servers[0]);
         servers[0].restart();

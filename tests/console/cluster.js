@@ -10,7 +10,7 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { setTimeout } from "node:timers/promises";
 
-export const KV = process.env.KV_BIN;
+export const KV = process.env.KV;
 export const TIMEOUT_MS = 30000;
 export const PASSWORD = "secret";
 

@@ -1,6 +1,6 @@
 // The browser tests of the console: `make test-console`. All tests are in one process, so that they share one browser.
 //
-// KV_BIN names the program. KV_REAL_ETCD can name a directory with 3.4/etcd to 3.7/etcd, which are then tested too.
+// KV names the program. REAL_ETCD can name a directory with 3.4/etcd to 3.7/etcd, which are then tested too.
 
 import assert from "node:assert/strict";
 import { after, describe } from "node:test";
@@ -13,7 +13,7 @@ import { memberTests } from "./members.js";
 import { operatorTests } from "./operator.js";
 import "./units.js";
 
-assert(KV, "KV_BIN is not set; run `make test-console`");
+assert(KV, "KV is not set; run `make test-console`");
 
 /** Declares `suites` for one kind of cluster. Its cluster starts with the first test that is selected. */
 function target(properties, launch, suites) {
@@ -40,8 +40,8 @@ const EVERYWHERE = [keyTests, hostileTests, memberTests];
 target({ name: "kv", origins: true }, () => withConsole([KV, "server"]), [tokenTests, ...EVERYWHERE]);
 target({ name: "kv with users", origins: true, authenticates: true }, withUsers, [operatorTests, accessTests, ...EVERYWHERE]);
 
-for (const version of process.env.KV_REAL_ETCD ? ["3.4", "3.5", "3.6", "3.7"] : []) {
-  const launch = () => withConsole([`${process.env.KV_REAL_ETCD}/${version}/etcd`]);
+for (const version of process.env.REAL_ETCD ? ["3.4", "3.5", "3.6", "3.7"] : []) {
+  const launch = () => withConsole([`${process.env.REAL_ETCD}/${version}/etcd`]);
   target({ name: `etcd ${version}`, origins: false }, launch, EVERYWHERE);
 }
 

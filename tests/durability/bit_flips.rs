@@ -2,9 +2,6 @@
 //!
 //! A member is filled with data, then stopped or killed. Each flip is made on a copy of its data directory. The member
 //! may refuse to start, fail the reads that reach the damage, or not notice it if the bit was unused.
-//!
-//! `KV_FLIPS` sets the number of flips per engine, and `SEED` repeats a run. With `KV_FLIPS_REPORT`, wrong
-//! responses are counted and do not fail the test, so that another program can be measured in the same way.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -25,7 +22,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::harness::files::files_below;
-use crate::harness::{Server, TempDir, block_on, eventually, test_seed};
+use crate::harness::{Server, TempDir, block_on, eventually, scaled, test_seed};
 
 const KEYS: usize = 150;
 const WRITES: usize = 1500;
@@ -157,11 +154,7 @@ fn try_flip(saved: &Path, dir: &Path, expected: &[Vec<KeyValue>]) -> (Outcome, S
 
 #[test]
 fn flipped_bits_are_never_served() {
-    let number = |name: &str| {
-        let text = std::env::var(name).ok()?;
-        Some(text.parse::<u64>().expect("a number"))
-    };
-    let flips = number("KV_FLIPS").unwrap_or(16);
+    let flips = scaled(16);
     println!("{flips} flips");
     fastrand::seed(test_seed());
     let dir = TempDir::new("flips");
@@ -184,11 +177,7 @@ fn flipped_bits_are_never_served() {
     for round in 0..flips {
         let saved = if round % 2 == 0 { &killed } else { &stopped };
         let (outcome, what) = try_flip(saved, &dir.path().join("flipped"), &expected);
-        if std::env::var_os("KV_FLIPS_REPORT").is_some() {
-            println!("{outcome:?}: {what}");
-        } else {
-            assert_ne!(outcome, Outcome::WrongData, "wrong data was served: {what}");
-        }
+        assert_ne!(outcome, Outcome::WrongData, "wrong data was served: {what}");
         *outcomes.entry(outcome).or_default() += 1;
     }
     println!("{flips} flips: {outcomes:?}");

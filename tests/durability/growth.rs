@@ -3,7 +3,7 @@
 //! Transactions of 100 puts cycle through the keys, with auto-compaction enabled. Usage is measured after each of ten
 //! steps, and must stay level after the warm-up steps.
 //!
-//! `KV_GROWTH_WRITES` and `KV_GROWTH_KEYS` set the size of the run.
+//! `SCALE` multiplies the writes and the keys.
 
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use kv_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use tonic::transport::Channel;
 
 use crate::harness::files::files_below;
-use crate::harness::{Server, TempDir};
+use crate::harness::{Server, TempDir, scaled};
 
 const TXN_PUTS: usize = 100;
 const VALUE_BYTES: usize = 256;
@@ -89,11 +89,7 @@ async fn step(server: &Server, keys: usize, writes: usize) {
 
 #[test]
 fn overwrites_do_not_grow_memory_or_disk() {
-    let number = |name: &str, default: usize| {
-        std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
-    };
-    let writes = number("KV_GROWTH_WRITES", 200_000);
-    let keys = number("KV_GROWTH_KEYS", 2000);
+    let (writes, keys) = (scaled(200_000) as usize, scaled(2000) as usize);
     let dir = TempDir::new("growth");
     let flags = [
         "--auto-compaction-mode=periodic",

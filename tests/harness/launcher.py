@@ -2,6 +2,7 @@
 
 import base64
 import json
+import os
 import random
 import socket
 import subprocess
@@ -14,6 +15,11 @@ TIMEOUT = 120
 
 # Runs a command in its own network, where all ports are free after `ip link set lo up`. Its children end with it.
 ISOLATED = ["unshare", "-rn", "--pid", "--fork", "--kill-child", "--mount-proc"]
+
+
+def scaled(size):
+    """Multiplies a count or a duration by SCALE."""
+    return max(1, round(size * float(os.environ.get("SCALE", 1))))
 
 
 class Ports:

@@ -21,7 +21,7 @@ mod wait;
 use std::path::PathBuf;
 
 pub use files::TempDir;
-pub use kv_runtime::testing::seed::test_seed;
+pub use kv_runtime::testing::seed::{scaled, seeds, test_seed};
 pub use process::process_state;
 pub use server::{LONG_REQUESTS, Server, free_port, free_ports, initial_cluster};
 pub use wait::{
@@ -29,14 +29,8 @@ pub use wait::{
     inject_delay_async, wait_for_moment, wait_until, wait_within,
 };
 
-/// Returns the program under test: `KV_BIN`, or the one built with the tests.
+/// Returns the program under test: `KV`, or the one built with the tests.
 pub fn binary() -> PathBuf {
-    std::env::var_os("KV_BIN").map_or_else(|| env!("CARGO_BIN_EXE_kv").into(), PathBuf::from)
-}
-
-/// The number in an environment variable, if it is set.
-pub fn number(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    let parsed = text.parse();
-    Some(parsed.unwrap_or_else(|_| panic!("{name}={text} is no number")))
+    let path = std::env::var_os("KV").unwrap_or(env!("CARGO_BIN_EXE_kv").into());
+    std::path::absolute(path).expect("KV is a path")
 }

@@ -1,6 +1,6 @@
 //! Fuzzes tokens, certificates and revocation lists. Mutated credentials must never grant access or crash the server.
 //!
-//! `KV_MUTANTS_SECONDS` sets the duration of each test, and `SEED` repeats a run.
+//! `SCALE` multiplies the duration of each test, and `SEED` repeats a run.
 
 use std::time::{Duration, Instant};
 
@@ -14,12 +14,12 @@ use x509_parser::pem::parse_x509_pem;
 use crate::harness::auth::World;
 use crate::harness::rpc::letter;
 use crate::harness::tls::{Authority, ask, files, greet, replace};
-use crate::harness::{TempDir, number, test_seed};
+use crate::harness::{TempDir, scaled, test_seed};
 
 /// Returns the seeded random generator and the time at which to stop.
 fn seed_and_deadline() -> (Rng, Instant) {
     let seed = test_seed();
-    let seconds = number("KV_MUTANTS_SECONDS").unwrap_or(1);
+    let seconds = scaled(1);
     let end = Instant::now() + Duration::from_secs(seconds);
     (Rng::with_seed(seed), end)
 }

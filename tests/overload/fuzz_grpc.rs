@@ -3,7 +3,7 @@
 //! Any response is acceptable, but the log must never get an entry that cannot be decoded again. After the run, all
 //! members must be alive, have the same data, restart from their files, and serve requests.
 //!
-//! `KV_MUTANTS_SECONDS` sets the duration, and `SEED` repeats a run.
+//! `SCALE` multiplies the duration, and `SEED` repeats a run.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ use prost::Message;
 use prost::encoding::{decode_varint, encode_varint};
 
 use crate::harness::cluster::{put, same_everywhere};
-use crate::harness::{Server, TempDir, eventually, number, test_seed};
+use crate::harness::{Server, TempDir, eventually, scaled, test_seed};
 
 const FLAGS: [&str; 2] = ["--max-txn-ops=1000", "--bcrypt-cost=4"];
 /// Default duration of fuzzing in seconds. With it, both tests and their final checks take about a minute together.
@@ -360,7 +360,7 @@ async fn hash(server: &Server, revision: i64) -> u32 {
 }
 
 async fn fuzz(mut servers: Vec<Server>) {
-    let seconds = number("KV_MUTANTS_SECONDS").unwrap_or(SECONDS);
+    let seconds = scaled(SECONDS);
     let seed = test_seed();
     println!("{} members", servers.len());
     let end = Instant::now() + Duration::from_secs(seconds);

@@ -1,7 +1,7 @@
 //! Fuzzes HTTP requests and configuration files, and tests clients that read or write too slowly. Well-behaved clients
 //! must be served throughout.
 //!
-//! `KV_MUTANTS_SECONDS` sets the duration, and `SEED` repeats a run.
+//! `SCALE` multiplies the duration, and `SEED` repeats a run.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -14,7 +14,7 @@ use fastrand::Rng;
 use kv_server::config::{Config, config_file};
 
 use crate::harness::container::Container;
-use crate::harness::{Server, TempDir, inject_delay, number, test_seed};
+use crate::harness::{Server, TempDir, inject_delay, scaled, test_seed};
 
 /// Fragments that are inserted at random positions of a request or a file.
 const FRAGMENTS: &[&[u8]] = &[
@@ -173,7 +173,7 @@ fn peak_memory_mib(server: &Server) -> usize {
 fn mutated_requests_do_not_affect_other_clients() {
     let dir = TempDir::new("scrambled");
     let mut server = Server::start(dir.path(), &[]);
-    let seconds = number("KV_MUTANTS_SECONDS").unwrap_or(2);
+    let seconds = scaled(2);
     let seed = test_seed();
     put(&server, "before", "");
     let before = peak_memory_mib(&server);

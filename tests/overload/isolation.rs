@@ -18,7 +18,7 @@ use kv_api::etcdserverpb::{
 use crate::harness::cluster::{added, count, leader, member_id, put};
 use crate::harness::fuse_disk::LossyDisk;
 use crate::harness::http::{get, metric};
-use crate::harness::{Server, TempDir, eventually, number};
+use crate::harness::{Server, TempDir, eventually, scaled};
 
 /// The number of puts in one transaction.
 const BATCH: u64 = 2000;
@@ -64,7 +64,7 @@ fn cpu_times(server: &Server, prefix: &str) -> Vec<u64> {
 /// The cluster starts with one member and grows.
 #[tokio::test]
 async fn large_deletion_causes_no_election() {
-    let keys = number("KV_DELETED_KEYS").unwrap_or(60_000);
+    let keys = scaled(60_000);
     let dir = TempDir::new("deletion");
     let flags = [
         &format!("--max-txn-ops={BATCH}"),
@@ -96,10 +96,10 @@ async fn large_deletion_causes_no_election() {
     }
 }
 
-/// Each member compares two million values in one step. `KV_COMPARED_KEYS=300000` makes that 30 million.
+/// Each member compares two million values in one step. `SCALE=15` makes that 30 million.
 #[tokio::test]
 async fn very_expensive_transaction_causes_no_election() {
-    let keys = number("KV_COMPARED_KEYS").unwrap_or(20_000);
+    let keys = scaled(20_000);
     let dir = TempDir::new("expensive");
     let servers = Server::start_cluster(dir.path(), 3, &[&format!("--max-txn-ops={BATCH}")]);
     fill(&servers[0], keys).await;

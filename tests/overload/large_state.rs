@@ -1,4 +1,4 @@
-//! Requests that involve very many keys, leases or users. `KEYS=100000` and `LEASES=300000` run them at full size.
+//! Requests that involve very many keys, leases or users. `SCALE` multiplies the keys and the leases.
 
 use std::fs;
 
@@ -15,7 +15,7 @@ use prost::Message;
 use tonic::transport::Channel;
 
 use crate::harness::rpc::{allow, call, login, put};
-use crate::harness::{LONG_REQUESTS, Server, TempDir, number};
+use crate::harness::{LONG_REQUESTS, Server, TempDir, scaled};
 
 const LEASE: i64 = 7;
 
@@ -92,7 +92,7 @@ fn user(name: &str) -> AuthUserAddRequest {
 
 /// Sorted keys, half of them below `a/` and half below `c/`.
 fn keys() -> Vec<String> {
-    let half = number("KEYS").unwrap_or(20_000) / 2;
+    let half = scaled(20_000) / 2;
     let below = |prefix| (0..half).map(move |key| format!("{prefix}/{key:08}"));
     below("a").chain(below("c")).collect()
 }
@@ -172,7 +172,7 @@ async fn lists_and_snapshots_contain_all_of_many_leases() {
     let dir = TempDir::new("many-leases");
     let server = Server::start(dir.path(), &[LONG_REQUESTS]);
     let client = Client::new(&server);
-    let ids = 1..=number("LEASES").unwrap_or(10_000) as i64;
+    let ids = 1..=scaled(10_000) as i64;
     let grants = ids.clone().map(|id| LeaseGrantRequest { id, ttl: 6000 });
     client.call_all(Method::LeaseGrant, grants).await;
 

@@ -23,7 +23,7 @@ use crate::harness::container::Container;
 use crate::harness::process::peak_of;
 use crate::harness::proxy::Proxy;
 use crate::harness::rpc::{create, put_random as put, range, watch};
-use crate::harness::{LONG_REQUESTS, Server, TempDir, eventually, inject_delay_async, number};
+use crate::harness::{LONG_REQUESTS, Server, TempDir, eventually, inject_delay_async, scaled};
 
 const VALUE_BYTES: usize = 100_000;
 
@@ -36,7 +36,7 @@ struct Limited {
 
 impl Limited {
     async fn start(name: &str, flags: &[&str]) -> Limited {
-        let scale = number("MEMORY_SCALE").unwrap_or(1) as usize;
+        let scale = scaled(1) as usize;
         let container = Container::start(name, 288 + 108 * scale, flags);
         Limited::fill(container, 100 * scale, 50 + 25 * scale).await
     }

@@ -1,7 +1,7 @@
 //! Soak test: three members under full load must not crash or hang.
 //!
 //! Clients write as fast as possible, so snapshots and log purges are frequent. A busy loop competes for the CPU, and
-//! the members are paused one after another. `KV_SOAK_SECONDS=3600` makes it a long run.
+//! the members are paused one after another. `SCALE` multiplies the duration.
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::harness::cluster::{put, same_everywhere};
-use crate::harness::{Server, TempDir, binary, inject_delay, number};
+use crate::harness::{Server, TempDir, binary, inject_delay, scaled};
 
 const SECONDS: u64 = 5;
 /// Writes per run of the load generator.
@@ -34,9 +34,8 @@ fn load(servers: &[Server], writes: u64) -> String {
 
 #[tokio::test]
 async fn members_survive_sustained_load_and_pauses() {
-    let long = number("KV_SOAK_SECONDS");
-    let seconds = long.unwrap_or(SECONDS);
-    let round = long.map_or(WRITES_PER_SHORT_ROUND, |_| WRITES_PER_ROUND);
+    let seconds = scaled(SECONDS);
+    let round = scaled(WRITES_PER_SHORT_ROUND).min(WRITES_PER_ROUND);
     let dir = TempDir::new("soak");
     let flags = [
         "--auto-compaction-mode=periodic",

@@ -121,9 +121,9 @@ def check(kv, files):
 
 if __name__ == "__main__":
     program, *rest = sys.argv[1:]
-    if os.environ.get("KV_INSIDE"):
+    # The program starts itself again, as the first process of its own namespaces.
+    if os.getpid() == 1:
         run("ip", "link", "set", "lo", "up")
         check(program, rest)
     words = [str(pathlib.Path(word).resolve()) for word in [__file__, program, *(rest or [DEPLOY / "grafana.json", ALERTS])]]
-    inside = os.environ | {"KV_INSIDE": "1"}
-    sys.exit(subprocess.run([*ISOLATED, "python3", *words], env=inside, check=False).returncode)
+    sys.exit(subprocess.run([*ISOLATED, sys.executable, *words], check=False).returncode)

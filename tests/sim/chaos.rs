@@ -2,8 +2,7 @@
 //!
 //! Under load, members are killed (one or all at once), paused, stopped, partitioned, corrupted on disk and replaced.
 //!
-//! `KV_CHAOS_ROUNDS=200` injects 200 faults instead of the default. `KV_CHAOS_REPLACED=50` replaces 50 members in a
-//! row. `SEED` repeats the choice of faults and seeds the clients.
+//! `SCALE` multiplies the faults and the replacements. `SEED` repeats the choice of faults and seeds the clients.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,7 +33,7 @@ use super::workload;
 use super::workload::ClientContext;
 use crate::harness::files::corrupt_files;
 use crate::harness::proxy::Proxy;
-use crate::harness::{Server, TempDir, number, test_seed};
+use crate::harness::{Server, TempDir, scaled, test_seed};
 
 /// Default number of faults.
 const ROUNDS: u64 = 12;
@@ -440,7 +439,7 @@ fn run_with_faults(route: Route) {
         Route::Direct => ROUNDS,
         Route::Proxy => ROUNDS / 2,
     };
-    let rounds = number("KV_CHAOS_ROUNDS").unwrap_or(usual);
+    let rounds = scaled(usual);
     let mut rng = seeded();
     for first in (0..rounds).step_by(ROUNDS_PER_CHECK as usize) {
         let mut world = World::new(rng.fork(), route);
@@ -455,7 +454,7 @@ fn run_with_faults(route: Route) {
 #[test]
 fn cluster_is_linearizable_while_members_are_replaced() {
     let mut world = World::new(seeded(), Route::Direct);
-    for _ in 0..number("KV_CHAOS_REPLACED").unwrap_or(REPLACED) {
+    for _ in 0..scaled(REPLACED) {
         let hosts: Vec<Host> = world.servers.keys().copied().collect();
         let host = hosts[world.rng.usize(..hosts.len())];
         world.replace(host);

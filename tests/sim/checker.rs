@@ -40,13 +40,11 @@ pub fn check_run(records: &mut Records, fastest: u32) -> Vec<String> {
         applied.is_some_and(|(_, events)| same(events, changes(before, after)))
     };
     if let Err(stuck) = linearizability::check_against(&applied, &history) {
-        if let Some(path) = std::env::var_os("KV_SIM_HISTORY") {
+        if std::env::var_os("SIM_LOG").is_some() {
             history.sort_by_key(|operation| operation.call);
-            let lines: Vec<String> = history
-                .iter()
-                .map(|operation| operation.to_string())
-                .collect();
-            std::fs::write(path, lines.join("\n")).expect("written");
+            for operation in &history {
+                eprintln!("{operation}");
+            }
         }
         let next = records.revision_log.since(stuck.revision + 1).next();
         note(

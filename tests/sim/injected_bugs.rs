@@ -9,18 +9,18 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::run::{each, output_text, run};
-use crate::harness::number;
+use crate::harness::scaled;
 
 const LIST: &str = include_str!("injected_bugs.txt");
 
 /// Default number of seeds within which each bug must be detected.
 const SEEDS: u64 = 50;
 
-/// Code that is added to each crate with a bug. It returns true for the bug that `KV_MISTAKE` names.
+/// Code that is added to each crate with a bug. It returns true for the bug that `INJECTED_BUG` names.
 const SWITCH_CODE: &str = r#"
 pub(crate) fn is_made(mistake: &str) -> bool {
     static NAME: std::sync::LazyLock<String> =
-        std::sync::LazyLock::new(|| std::env::var("KV_MISTAKE").unwrap_or_default());
+        std::sync::LazyLock::new(|| std::env::var("INJECTED_BUG").unwrap_or_default());
     *NAME == mistake
 }
 "#;
@@ -87,10 +87,9 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-#[ignore = "writes a source tree with all injected bugs to KV_MISTAKES_DIR: make test-long SUITE=injected-bugs"]
+#[ignore = "writes a source tree with all injected bugs to target/injected-bugs: make test-long SUITE=injected-bugs"]
 fn inject_into_a_copy() {
-    let to = std::env::var("KV_MISTAKES_DIR").expect("KV_MISTAKES_DIR says where");
-    let to = Path::new(&to);
+    let to = Path::new("target/injected-bugs");
     for name in [".cargo", "packaging", "proto", "src", "tests"] {
         copy(Path::new(name), &to.join(name));
     }
@@ -117,11 +116,11 @@ fn inject_into_a_copy() {
 #[test]
 #[ignore = "needs the source tree with the injected bugs: make test-long SUITE=injected-bugs"]
 fn simulation_detects_injected_bugs() {
-    let seeds = number("KV_SIM_SEEDS").unwrap_or(SEEDS);
+    let seeds = scaled(SEEDS);
     let (bugs, missed) = (all(), AtomicU64::new(0));
     each(0..bugs.len() as u64, |at| {
         let name = bugs[at as usize].name;
-        let runs = (1..=seeds).map(|seed| (seed, run(seed, &[("KV_MISTAKE", name)])));
+        let runs = (1..=seeds).map(|seed| (seed, run(seed, &[("INJECTED_BUG", name)])));
         let mut failures = runs.filter(|(_, output)| !output.status.success());
         let Some((seed, output)) = failures.next() else {
             missed.fetch_add(1, Ordering::Relaxed);

@@ -1,9 +1,7 @@
 //! Runs each seed in its own process, so that only the seed determines what happens.
 //!
-//! `KV_SIM_SEEDS=1000` runs 1,000 seeds instead of the default, starting at `KV_SIM_FIRST`. To repeat one seed and
-//! print every injected fault, run
-//! `KV_SIM_SEED=7 cargo test --test integration -- sim::run::one_seed --exact --ignored --nocapture`. `KV_SIM_LOG=info` also
-//! prints the members' logs. `KV_SIM_HISTORY=path` saves the clients' history if it is not linearizable.
+//! `SCALE` multiplies the number of seeds, and `SEED` repeats one. `SIM_LOG=info` also prints every injected fault, the
+//! members' logs at that level, and the clients' history if it is not linearizable.
 
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +13,7 @@ use tracing::Level;
 
 use super::determinism;
 use super::world::World;
-use crate::harness::number;
+use crate::harness::{seeds, test_seed};
 
 /// Default number of seeds.
 const SEEDS: u64 = 50;
@@ -30,8 +28,7 @@ pub fn run(seed: u64, environment: &[(&str, &str)]) -> Output {
     let program = std::env::current_exe().expect("this program");
     let mut command = Command::new(program);
     command.args(["sim::run::one_seed", "--exact", "--ignored", "--nocapture"]);
-    command.env("KV_SIM_SEED", seed.to_string());
-    command.env("KV_SIM_QUIET", "1");
+    command.env("SEED", seed.to_string());
     command.env("RUST_BACKTRACE", "0");
     command.envs(environment.iter().copied());
     command.output().expect("it runs")
@@ -70,10 +67,9 @@ pub fn each(numbers: std::ops::Range<u64>, work: impl Fn(u64) + Sync) {
 
 #[test]
 fn clusters_are_linearizable_and_recover_under_faults() {
-    let first = number("KV_SIM_FIRST").unwrap_or(1);
-    let seeds = number("KV_SIM_SEEDS").unwrap_or(SEEDS);
+    let seeds = seeds(1..SEEDS + 1);
     let failed = Mutex::new(Vec::new());
-    each(first..first + seeds, |seed| {
+    each(seeds.clone(), |seed| {
         let output = run(seed, &[]);
         if !output.status.success() {
             let report = format!("seed {seed}:\n{}", output_text(&output));
@@ -82,7 +78,7 @@ fn clusters_are_linearizable_and_recover_under_faults() {
         }
     });
     let failed = failed.into_inner();
-    println!("{seeds} seeds from {first} on, {} failed", failed.len());
+    println!("seeds {seeds:?}: {} failed", failed.len());
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
 }
 
@@ -94,12 +90,12 @@ fn same_seed_gives_the_same_trace() {
 }
 
 #[test]
-#[ignore = "child process of the other simulation tests; needs KV_SIM_SEED"]
+#[ignore = "child process of the other simulation tests"]
 fn one_seed() {
-    let seed = number("KV_SIM_SEED").expect("KV_SIM_SEED says which");
-    let verbose = std::env::var_os("KV_SIM_QUIET").is_none();
-    if let Ok(level) = std::env::var("KV_SIM_LOG") {
-        let level: Level = level.parse().expect("KV_SIM_LOG is a level");
+    let seed = test_seed();
+    let verbose = std::env::var_os("SIM_LOG").is_some();
+    if let Ok(level) = std::env::var("SIM_LOG") {
+        let level: Level = level.parse().expect("SIM_LOG is a level");
         let logs = tracing_subscriber::fmt().with_max_level(level);
         let logs = logs.without_time().with_ansi(false);
         logs.with_writer(std::io::stderr).init();

@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use parking_lot::MutexGuard;
 
-/// How many random thread schedules each test runs under. The environment variable `SCHEDULES` overrides this.
-const SCHEDULES: usize = 2000;
+use super::seed::{scaled, test_seed};
+
+/// How many random thread schedules each test runs under.
+const SCHEDULES: u64 = 2000;
 
 thread_local! {
     /// True while this thread runs a test under shuttle. A thread-local flag is enough, because shuttle runs all
@@ -18,10 +20,8 @@ thread_local! {
 }
 
 /// Runs `test` under many schedules. It must use shuttle's threads and `block_on`. A lost wake-up is reported as a
-/// deadlock, because the clock never advances. A failure prints a `failing seed`. To repeat its schedule, set
-/// `SHUTTLE_RANDOM_SEED` to that number.
+/// deadlock, because the clock never advances.
 pub fn explore(test: impl Fn() + Send + Sync + 'static) {
-    let schedules = std::env::var("SCHEDULES").map_or(SCHEDULES, |count| count.parse().unwrap());
     let timers = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -31,7 +31,7 @@ pub fn explore(test: impl Fn() + Send + Sync + 'static) {
     static HOOK: Once = Once::new();
     HOOK.call_once(limit_panic_hook);
     let _exploring = Exploring(IS_EXPLORING.replace(true));
-    shuttle::check_random(test, schedules);
+    shuttle::check_random_with_seed(test, test_seed(), scaled(SCHEDULES) as usize);
 }
 
 /// Restricts shuttle's panic hook to tests that run under shuttle. The hook is global, and would otherwise print a

@@ -1,7 +1,7 @@
 #!/bin/sh
-# The program at KV_PROGRAM, whose members stand behind a proxy each.
+# The program at KV, whose members stand behind a proxy each.
 if [ "$1" = server ]; then
     shift
-    exec python3 "$(dirname "$(readlink -f "$0")")/../behind_proxy.py" "$KV_PROGRAM" "$@"
+    exec python3 "$(dirname "$(readlink -f "$0")")/../behind_proxy.py" "$KV" "$@"
 fi
-exec "$KV_PROGRAM" "$@"
+exec "$KV" "$@"

@@ -4,8 +4,7 @@
     tests/compat/clients/run.py PROGRAM DIRECTORY [LANGUAGE…]
 
 DIRECTORY gets what is built and installed. If PROGRAM is "build", nothing else happens. docs/guides/clients.md says
-how the server is started, and what each program prints. SKIP="java node" leaves out languages that a machine does not
-have.
+how the server is started, and what each program prints.
 """
 
 import concurrent.futures
@@ -81,12 +80,11 @@ def fits(printed, wanted):
 def main():
     program, out, *languages = sys.argv[1:]
     program, out = pathlib.Path(program).resolve(), pathlib.Path(out).resolve()
-    skipped = os.environ.get("SKIP", "").split()
-    languages = [name for name in languages or LANGUAGES if name not in skipped]
+    languages = languages or LANGUAGES
     for name in languages:
         missing = [tool for tool in TOOLS[name] if not shutil.which(tool)]
         if missing:
-            sys.exit(f"{name}: {', '.join(missing)} not found. SKIP={name} leaves it out.")
+            sys.exit(f"{name}: {', '.join(missing)} not found. Install it, or select other languages with ONLY.")
     with concurrent.futures.ThreadPoolExecutor(2) as pool:
         # The one that takes longest goes first.
         ready = {name: pool.submit(prepare_timed, name, out / name) for name in reversed(languages)}

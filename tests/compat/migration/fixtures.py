@@ -1,5 +1,5 @@
 """Writes the archives in fixtures/ with the real etcd, for tests/cluster/etcd_import.rs: run it with
-KV_BIN and KV_REAL_ETCD as in `make test-compat SUITE=migration`.
+KV and REAL_ETCD as in `make test-compat SUITE=migration`.
 
 A file `NAME.json` in an archive has commands of kv, and what they print when the real etcd runs on the directory `NAME`.
 """

@@ -1,4 +1,4 @@
-"""Runs clusters of kv and of the real etcd on loopback. KV_BIN names kv, and KV_REAL_ETCD the output of build.sh."""
+"""Runs clusters of kv and of the real etcd on loopback. KV names kv, and REAL_ETCD the output of build.sh."""
 
 import json
 import os
@@ -11,10 +11,10 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "harness"))
 # The tests import some of these names from here.
-from launcher import TIMEOUT, Member, Ports, initial_cluster, launch, log_tail, post, run, until
+from launcher import TIMEOUT, Member, Ports, initial_cluster, launch, log_tail, post, run, scaled, until
 
-KV = os.path.abspath(os.environ["KV_BIN"])
-REAL = Path(os.environ["KV_REAL_ETCD"]).absolute()
+KV = os.path.abspath(os.environ["KV"])
+REAL = Path(os.environ["REAL_ETCD"]).absolute()
 
 # The versions that start on an export, and those whose files kv reads.
 TARGETS = ["3.5", "3.6", "3.7"]

@@ -1,12 +1,11 @@
 """The real etcd serves what kv exports, also after kv has imported it from etcd."""
 
 import json
-import os
 import signal
 
-from support import KV, REAL, SOURCES, TARGETS, Test, free_port, launch, post, run, until
+from support import KV, REAL, SOURCES, TARGETS, Test, free_port, launch, post, run, scaled, until
 
-KEYS = int(os.environ.get("KEYS", 20_000))
+KEYS = scaled(20_000)
 PUTS_PER_TXN = 125
 
 

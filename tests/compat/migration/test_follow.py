@@ -18,11 +18,11 @@ import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-from support import KV, REAL, ROOT, TIMEOUT, Test, free_port, launch, post, run, until
+from support import KV, REAL, ROOT, TIMEOUT, Test, free_port, launch, post, run, scaled, until
 
 APISERVER = os.environ.get("KUBE_APISERVER")
-OBJECTS = int(os.environ.get("OBJECTS", 10_000))
-KEYS = int(os.environ.get("KEYS", 20_000))
+OBJECTS = scaled(10_000)
+KEYS = scaled(20_000)
 MAPS = "/api/v1/namespaces/default/configmaps"
 
 

@@ -13,9 +13,9 @@ import threading
 import time
 from pathlib import Path
 
-from support import KV, SOURCES, TIMEOUT, Test, post, run, until
+from support import KV, SOURCES, TIMEOUT, Test, post, run, scaled, until
 
-KEYS, MEGABYTES, KILLS = (int(os.environ.get(name, default)) for name, default in [("KEYS", 20_000), ("MEGABYTES", 80), ("KILLS", 6)])
+KEYS, MEGABYTES, KILLS = scaled(20_000), scaled(80), scaled(6)
 
 
 def hashkv(member, revision=0):

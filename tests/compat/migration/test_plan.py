@@ -1,7 +1,6 @@
 """Follows docs/guides/cluster-from-etcd.md on three members of the real etcd, while clients write."""
 
 import itertools
-import os
 import shlex
 import subprocess
 import textwrap
@@ -9,9 +8,9 @@ import threading
 import time
 from pathlib import Path
 
-from support import KV, SOURCES, Test, launch, post, run, secure_cluster, until
+from support import KV, SOURCES, Test, launch, post, run, scaled, secure_cluster, until
 
-KEYS = int(os.environ.get("KEYS", 20_000))
+KEYS = scaled(20_000)
 
 
 def systemd_steps():

@@ -4,7 +4,7 @@
 //! each kill. Its events must form a history without gaps that contains every acknowledged change at the acknowledged
 //! revision. Replaying that history must give exactly the data that the restarted server serves.
 //!
-//! `KV_CRASH_CYCLES` sets the number of crashes, and `SEED` repeats a run.
+//! `SCALE` multiplies the number of crashes, and `SEED` repeats a run.
 
 mod steps;
 
@@ -33,7 +33,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::harness::fuse_disk::LossyDisk;
-use crate::harness::{Server, TempDir, eventually_within, inject_delay_async, test_seed};
+use crate::harness::{Server, TempDir, eventually_within, inject_delay_async, scaled, test_seed};
 
 const WRITERS: usize = 8;
 const KEYS_PER_WRITER: usize = 24;
@@ -369,13 +369,7 @@ fn check_store(record: &Record, kvs: &[KeyValue]) {
 }
 
 /// Repeatedly kills a server under load. `after_kill` can simulate a power cut, and returns the number of bytes lost.
-fn crash_repeatedly(dir: &Path, default_cycles: u32, after_kill: impl Fn() -> usize) {
-    let number = |name: &str| {
-        std::env::var(name)
-            .ok()
-            .map(|text| text.parse().expect("a number"))
-    };
-    let cycles = number("KV_CRASH_CYCLES").unwrap_or(u64::from(default_cycles));
+fn crash_repeatedly(dir: &Path, cycles: u64, after_kill: impl Fn() -> usize) {
     println!("{cycles} cycles");
     let mut random = Rng::with_seed(test_seed());
     // With frequent snapshots, kills also hit log purges. Every start loads an index checkpoint and writes a new one.
@@ -417,7 +411,7 @@ fn crash_repeatedly(dir: &Path, default_cycles: u32, after_kill: impl Fn() -> us
 #[test]
 fn sigkill_loses_no_acknowledged_write() {
     let dir = TempDir::new("crash");
-    crash_repeatedly(dir.path(), 20, || 0);
+    crash_repeatedly(dir.path(), scaled(20), || 0);
 }
 
 #[test]
@@ -426,5 +420,5 @@ fn power_cut_loses_no_acknowledged_write() {
     let Some(disk) = LossyDisk::mount(&dir.path().join("disk")) else {
         return println!("left out: no FUSE here");
     };
-    crash_repeatedly(disk.path(), 10, || disk.cut());
+    crash_repeatedly(disk.path(), scaled(10), || disk.cut());
 }

@@ -5,7 +5,7 @@
 //! operation (a write, a sync or a directory change) than the previous one before the power fails. The next writer
 //! first checks what survived.
 //!
-//! `KV_CRASH_CYCLES` sets the minimum number of cuts. `SEED` determines which unsynced data survives them.
+//! `SCALE` sets the number of passes. `SEED` determines which unsynced data survives the cuts.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -22,7 +22,7 @@ use kv_base::tables::{Batch, Table};
 use kv_storage::tables::Tables;
 
 use crate::harness::fuse_disk::LossyDisk;
-use crate::harness::{TempDir, exit_after, number, wait_for_moment};
+use crate::harness::{TempDir, exit_after, scaled, wait_for_moment};
 
 /// Generations that a writer commits unless the power fails first. It then defragments the tables.
 const GENERATIONS: u64 = 2;
@@ -158,10 +158,9 @@ fn power_cut_at_any_step_leaves_a_whole_generation() {
     let Some(disk) = LossyDisk::mount(&dir.path().join("disk")) else {
         return println!("left out: no FUSE here");
     };
-    let cycles = number("KV_CRASH_CYCLES").unwrap_or(1);
     let log = dir.path().join("writer.log");
     let (mut cuts, mut flushed, mut lost_bytes) = (0, 0, 0);
-    while cuts < cycles {
+    for _ in 0..scaled(1) {
         // Allow one more operation each time, until a writer finishes.
         for changes in 0.. {
             let (found, last) = run(&disk, &log, changes);
@@ -178,5 +177,6 @@ fn power_cut_at_any_step_leaves_a_whole_generation() {
             cuts += 1;
         }
     }
+    assert!(cuts > 0, "the power never failed");
     println!("{cuts} cuts, {flushed} generations, {lost_bytes} unsynced bytes dropped");
 }

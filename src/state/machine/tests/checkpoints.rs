@@ -334,13 +334,8 @@ impl Run {
 
 #[test]
 fn restart_from_a_checkpoint_equals_restart_from_all_records() {
-    let seed = std::env::var("KV_CHECKPOINT_SEED").ok();
-    let seeds = match seed.map(|text| text.parse().expect("a number")) {
-        Some(seed) => seed..seed + 1,
-        None => 1..13,
-    };
-    for seed in seeds {
-        println!("KV_CHECKPOINT_SEED={seed}");
+    for seed in kv_runtime::testing::seed::seeds(1..13) {
+        println!("SEED={seed}");
         let keys = [8, 60, 3000][seed as usize % 3];
         let mut run = Run::new(seed, keys);
         for _ in 0..1500 {

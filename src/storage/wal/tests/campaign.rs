@@ -2,13 +2,13 @@
 //!
 //! A run adds random records to a [`Writer`] on a simulated disk, and to an in-memory model. After a crash, the
 //! recovered log must equal the model at some record at or after the last successful flush.
-//! A failing assertion prints the seed. `KV_WAL_SEED=n` runs only that seed; `KV_WAL_RUNS=n` sets the number of runs.
+//! A failing assertion prints the seed. `SEED=n` runs only that seed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use fastrand::Rng;
+use kv_runtime::testing::seed::seeds;
 use parking_lot::Mutex;
 
 use crate::testing::sim_disk::{Failure, SimDisk};
@@ -18,15 +18,6 @@ use crate::wal::*;
 
 fn dir() -> &'static Path {
     Path::new("/data/wal")
-}
-
-/// The seeds `0..runs`, unless `KV_WAL_SEED` or `KV_WAL_RUNS` is set.
-fn seeds(runs: u64) -> Range<u64> {
-    let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
-    match number("KV_WAL_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("KV_WAL_RUNS").unwrap_or(runs),
-    }
 }
 
 /// The expected contents of a log.
@@ -302,7 +293,7 @@ fn survive_kill(run: &Run, seed: u64) -> std::result::Result<(), String> {
 #[test]
 fn power_cuts_lose_no_synced_record_and_never_fail_recovery() {
     let mut recoveries = 0;
-    for seed in seeds(150) {
+    for seed in seeds(0..150) {
         match survive_power_cuts(seed, false) {
             Ok(more) => recoveries += more,
             Err(reason) => panic!("{reason}"),
@@ -321,7 +312,7 @@ fn missing_syncs_are_detected() {
 
 #[test]
 fn two_attempts_at_one_group_never_mix() {
-    for seed in seeds(200) {
+    for seed in seeds(0..200) {
         let mut rng = Rng::with_seed(seed);
         let options = Options {
             segment_bytes: 16384,
@@ -412,7 +403,7 @@ fn snapshot(disk: &SimDisk) -> Vec<(PathBuf, Vec<u8>)> {
 #[test]
 fn every_flipped_bit_of_a_record_is_refused_by_file_and_offset() {
     let (mut flips, mut harmless) = (0, 0);
-    for seed in seeds(150) {
+    for seed in seeds(0..150) {
         let (run, mut rng) = written_log(seed);
         let parts = used_parts(&run);
         for _ in 0..8 {
@@ -449,7 +440,7 @@ fn every_flipped_bit_of_a_record_is_refused_by_file_and_offset() {
 #[test]
 fn a_lost_or_misplaced_sector_before_the_last_group_is_refused() {
     let mut refused = 0;
-    for seed in seeds(250) {
+    for seed in seeds(0..250) {
         let (mut run, mut rng) = written_log(seed);
         let parts = used_parts(&run);
         let (path, used) = &parts[rng.usize(..parts.len())];
@@ -486,7 +477,7 @@ fn a_lost_or_misplaced_sector_before_the_last_group_is_refused() {
 #[test]
 fn truncated_file_keeps_all_complete_groups() {
     let mut truncations = 0;
-    for seed in seeds(4) {
+    for seed in seeds(0..4) {
         let (mut run, mut rng) = written_log(seed);
         // The state after each flush, with the file offset at which that flush ended.
         let (path, start) = used_parts(&run).pop().unwrap();
@@ -542,7 +533,7 @@ fn fail_once(seed: u64, n: u64, failure: Failure) {
 
 #[test]
 fn disk_failure_loses_no_flushed_record() {
-    for seed in seeds(150) {
+    for seed in seeds(0..150) {
         for failure in [Failure::Io, Failure::NoSpace] {
             fail_once(seed, seed * 7 % 150, failure);
         }
@@ -642,7 +633,7 @@ fn power_cut_with_writer_thread(seed: u64) {
 
 #[test]
 fn acknowledged_entries_survive_a_power_cut() {
-    for seed in seeds(100) {
+    for seed in seeds(0..100) {
         power_cut_with_writer_thread(seed);
     }
 }

@@ -248,10 +248,10 @@ impl Cluster {
     }
 }
 
-/// The load is half a quota in five minutes. `KV_QUOTAS` sets its total.
+/// The load is half a quota in five minutes.
 #[tokio::test]
 async fn overwrites_never_fill_the_quota_and_a_watcher_misses_none() {
-    let quotas = std::env::var("KV_QUOTAS").map_or(2, |text| text.parse().expect("a number"));
+    let quotas = kv_runtime::testing::seed::scaled(2);
     let mut cluster = Cluster::start(&[QUOTA; 3]).await;
     let member = cluster.members[1].0.member.clone();
     let (watches, responses) = member.hub.open(None, Arc::default()).await.expect("a hub");
