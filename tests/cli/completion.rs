@@ -163,7 +163,8 @@ fn tab_completes_in_the_real_shells() {
             "NAME completion fish | source\n",
         ),
     ];
-    for (shell, command, set_up) in shells.iter().filter(|(shell, ..)| is_installed(shell)) {
+    for (shell, command, set_up) in shells {
+        assert!(is_installed(shell), "{shell} must be installed");
         for name in ["kv", "etcdctl"] {
             let mut shell_session = Shell::start(command, dir.path(), &at);
             shell_session.shows("ready> ");

@@ -357,9 +357,7 @@ fn reports_an_overloaded_member() {
 #[test]
 fn reports_a_slow_disk() {
     let dir = TempDir::new("doctor-slow");
-    let Some(disk) = LossyDisk::mount(&dir.path().join("disk")) else {
-        return println!("left out: no FUSE here");
-    };
+    let disk = LossyDisk::mount(&dir.path().join("disk"));
     let mut server = Server::start(disk.path(), &["--backend-batch-interval=100ms"]);
     let target = Target::of([&server]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");

@@ -242,16 +242,18 @@ pub struct LossyDisk {
 }
 
 impl LossyDisk {
-    /// Mounts an empty disk on `path`. Returns `None` if FUSE is not available.
-    pub fn mount(path: &Path) -> Option<LossyDisk> {
+    /// Mounts an empty disk on `path`.
+    pub fn mount(path: &Path) -> LossyDisk {
         fs::create_dir_all(path).expect("a mount point");
         let disk = Disk(Arc::new(Mutex::new(Tree::new())));
-        let session = fuser::spawn_mount(disk.clone(), path, &fuser::Config::default()).ok()?;
-        Some(LossyDisk {
+        let session = fuser::spawn_mount(disk.clone(), path, &fuser::Config::default());
+        let session = session
+            .expect("FUSE must mount: install fuse3, and give this user access to /dev/fuse");
+        LossyDisk {
             disk,
             path: path.to_path_buf(),
             session: Some(session),
-        })
+        }
     }
 
     pub fn path(&self) -> &Path {
@@ -597,9 +599,7 @@ impl Filesystem for Disk {
 #[test]
 fn power_cut_loses_only_unsynced_data() {
     let dir = crate::harness::TempDir::new("lossy");
-    let Some(disk) = LossyDisk::mount(&dir.path().join("disk")) else {
-        return println!("left out: no FUSE here");
-    };
+    let disk = LossyDisk::mount(&dir.path().join("disk"));
     let mut lost = 0;
     for round in 0..50 {
         let synced = disk.path().join(format!("synced-{round}"));

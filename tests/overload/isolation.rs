@@ -160,14 +160,11 @@ async fn connections_are_spread_over_the_threads() {
     .await;
 }
 
-/// Prepares a member whose log is on a disk that can hang. `None` where FUSE is not available.
-fn with_log_disk(dir: &TempDir, server: &mut Server) -> Option<LossyDisk> {
-    let Some(disk) = LossyDisk::mount(&dir.path().join("disk")) else {
-        println!("left out: no FUSE here");
-        return None;
-    };
+/// Prepares a member whose log is on a disk that can hang.
+fn with_log_disk(dir: &TempDir, server: &mut Server) -> LossyDisk {
+    let disk = LossyDisk::mount(&dir.path().join("disk"));
     server.add_flag(format!("--wal-dir={}/wal", disk.path().display()));
-    Some(disk)
+    disk
 }
 
 async fn assert_hang_is_reported(server: &Server) {
@@ -185,9 +182,7 @@ async fn assert_hang_is_reported(server: &Server) {
 async fn single_member_with_a_hanging_disk_serves_reads_reports_it_and_obeys_sigterm() {
     let dir = TempDir::new("hang");
     let mut server = Server::prepare(dir.path(), &[]);
-    let Some(disk) = with_log_disk(&dir, &mut server) else {
-        return;
-    };
+    let disk = with_log_disk(&dir, &mut server);
     server.restart();
     put(&server, "k").await.expect("a put");
 
@@ -243,9 +238,7 @@ async fn removed_member_with_a_hanging_disk_exits_without_a_signal() {
     let flags = ["--strict-reconfig-check=false"];
     let prepare = |number| Server::prepare_member(dir.path(), number, &flags);
     let mut servers: Vec<Server> = (0..3).map(prepare).collect();
-    let Some(disk) = with_log_disk(&dir, &mut servers[0]) else {
-        return;
-    };
+    let disk = with_log_disk(&dir, &mut servers[0]);
     let mut servers = Server::found(servers);
     let id = member_id(&servers[0]).await.expect("it runs");
 
@@ -272,9 +265,7 @@ async fn follower_with_a_hanging_disk_serves_reads_and_recovers() {
     let dir = TempDir::new("hang");
     let prepare = |number| Server::prepare_member(dir.path(), number, &[]);
     let mut servers: Vec<Server> = (0..3).map(prepare).collect();
-    let Some(disk) = with_log_disk(&dir, &mut servers[0]) else {
-        return;
-    };
+    let disk = with_log_disk(&dir, &mut servers[0]);
     let servers = Server::found(servers);
     put(&servers[0], "before").await.expect("a put");
 

@@ -217,10 +217,7 @@ async fn transaction_keeps_22_values_of_1_mib_in_512_mib() {
 async fn concurrent_transactions_that_keep_values_share_their_syncs() {
     const CALLERS: usize = 200;
     let dir = TempDir::new("lone-syncs");
-    let Some(disk) = LossyDisk::mount(&dir.path().join("disk")) else {
-        println!("left out: no FUSE here");
-        return;
-    };
+    let disk = LossyDisk::mount(&dir.path().join("disk"));
     let log = format!("--wal-dir={}/wal", disk.path().display());
     let server = Server::start(dir.path(), &[&log, LONG_REQUESTS]);
     fill(&server, 3 * CALLERS, |n| put_random(&key(n), 100)).await;

@@ -29,16 +29,12 @@ fn committed_completions_and_man_pages_are_current() {
 #[test]
 fn man_pages_cause_no_groff_warnings() {
     for name in NAMES {
-        let mut groff = match Command::new("groff")
+        let mut groff = Command::new("groff")
             .args(["-man", "-ww", "-Wbreak", "-z", "-Tutf8", "-Kutf8"])
             .stdin(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-        {
-            Ok(groff) => groff,
-            // Skip the test if groff is not installed.
-            Err(_) => return,
-        };
+            .expect("groff must be installed");
         let mut input = groff.stdin.take().expect("its input");
         std::io::Write::write_all(&mut input, printed(&["man", name]).as_bytes())
             .expect("a reader");

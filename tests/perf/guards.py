@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Performance checks that do not depend on timing: compares counts and sizes of a running server with guards.json.
 
-    guards.py KV            runs the checks; a check whose tool is missing is skipped with a message
+    guards.py KV            runs the checks; needs strace and valgrind
     guards.py KV --update   writes the measured instructions and allocations into guards.json
 
 Under valgrind, a request takes about as long as a turn of the fair queue. So the counts are up to 4% higher on a slow or
@@ -49,12 +49,12 @@ def guard_syncs(kv, stored, new_server):
     limit = stored["syncs_per_1000_puts"]
     with new_server() as server:
         least = min(syncs(kv, server) for _ in range(ATTEMPTS))
-        yield least <= limit, f"{least:.1f} log syncs for 1000 puts of {CLIENTS} clients, at most {limit}"
+        yield 0 < least <= limit, f"{least:.1f} log syncs for 1000 puts of {CLIENTS} clients, at most {limit}"
 
 
 def guard_metric_is_true(kv, stored, new_server):
     if not shutil.which("strace"):
-        yield None, "strace is not there: the metric of log syncs is not compared with the calls"
+        yield False, "cannot count the syncs: install strace"
         return
     with new_server() as server:
         report = server.directory / "strace"
@@ -62,7 +62,7 @@ def guard_metric_is_true(kv, stored, new_server):
         tracer = subprocess.Popen(words, stderr=subprocess.PIPE, text=True)
         try:
             if "attached" not in tracer.stderr.readline():
-                yield None, "strace may not attach here: the metric of log syncs is not compared with the calls"
+                yield False, "strace cannot attach: run as root, or set kernel.yama.ptrace_scope=0"
                 return
             process.wait_all_traced(server.pid)
             before, puts = server.fsyncs(), 200
@@ -117,21 +117,18 @@ def guard_bytes_written(kv, stored, new_server):
 
 def guard_instructions(kv, stored, new_server, update=False):
     if not shutil.which("valgrind"):
-        yield None, "valgrind is not there: instructions and allocations are not counted"
+        yield False, "cannot count instructions and allocations: install valgrind"
         return
     measured = under_callgrind(kv)
     if update:
         stored.update(measured)
         STORED.write_text(json.dumps(stored, indent=2) + "\n")
     for name, value in measured.items():
-        limit = stored.get(name)
-        allowed = stored["tolerance"]
-        if limit is None:
-            yield None, f"{name} {value:.1f}, nothing stored"
-        else:
-            yield value <= limit * (1 + allowed), f"{name} {value:.1f}, at most {limit:.1f} and {allowed:.0%}"
-            if value < limit * (1 - allowed):
-                yield True, f"{name} became better: store it with --update"
+        limit, allowed = stored[name], stored["tolerance"]
+        # A count of zero means that callgrind's output was not understood.
+        yield 0 < value <= limit * (1 + allowed), f"{name} {value:.1f}, at most {limit:.1f} and {allowed:.0%}"
+        if value < limit * (1 - allowed):
+            yield True, f"{name} became better: store it with --update"
 
 
 class Callgrind(Server):
@@ -246,8 +243,8 @@ def main():
 
 def show(result):
     good, text = result
-    print({True: "ok     ", False: "WRONG  ", None: "skipped"}[good], text, flush=True)
-    return good is False
+    print("ok   " if good else "WRONG", text, flush=True)
+    return not good
 
 
 if __name__ == "__main__":

@@ -417,8 +417,6 @@ fn sigkill_loses_no_acknowledged_write() {
 #[test]
 fn power_cut_loses_no_acknowledged_write() {
     let dir = TempDir::new("power");
-    let Some(disk) = LossyDisk::mount(&dir.path().join("disk")) else {
-        return println!("left out: no FUSE here");
-    };
+    let disk = LossyDisk::mount(&dir.path().join("disk"));
     crash_repeatedly(disk.path(), scaled(10), || disk.cut());
 }

@@ -155,9 +155,7 @@ fn run(disk: &LossyDisk, log: &Path, changes: u64) -> (u64, u64) {
 #[test]
 fn power_cut_at_any_step_leaves_a_whole_generation() {
     let dir = TempDir::new("steps");
-    let Some(disk) = LossyDisk::mount(&dir.path().join("disk")) else {
-        return println!("left out: no FUSE here");
-    };
+    let disk = LossyDisk::mount(&dir.path().join("disk"));
     let log = dir.path().join("writer.log");
     let (mut cuts, mut flushed, mut lost_bytes) = (0, 0, 0);
     for _ in 0..scaled(1) {

@@ -70,7 +70,7 @@ func TestSnapshotIsRestoredByTheRealTool(t *testing.T) {
 	t.Parallel()
 	tool := os.Getenv("KV_UTL")
 	if tool == "" {
-		t.Skip("KV_UTL is not set")
+		t.Fatal("set KV_UTL to the path of etcdutl")
 	}
 	m := Start(t).Members[0]
 	client := m.Client(t)

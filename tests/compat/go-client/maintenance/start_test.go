@@ -150,7 +150,7 @@ func walFiles(t *testing.T) (*Member, []string) {
 	files := Must(filepath.Glob(m.DataDir + "/member/wal/*.wal"))(t)
 	slices.Sort(files)
 	if len(files) == 0 {
-		t.Skip("this server keeps its log elsewhere")
+		t.Fatal("the server has no log files in member/wal")
 	}
 	return m, files
 }
