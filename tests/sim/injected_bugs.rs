@@ -1,14 +1,15 @@
 //! Checks that the simulation detects the bugs listed in `tests/sim/injected_bugs.txt`.
 //!
 //! The sources contain none of them. `make test-long SUITE=injected-bugs` injects them into a copy of the tree, enables
-//! one at a time, and runs seeds until a checker fails.
+//! one at a time, and runs seeds until a checker or an assertion of the product fails. The same seed must pass without
+//! the bug.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::run::{each, output_text, run};
+use super::run::{VIOLATIONS, each, output_text, run};
 use crate::harness::scaled;
 
 const LIST: &str = include_str!("injected_bugs.txt");
@@ -112,6 +113,36 @@ fn inject_into_a_copy() {
     }
 }
 
+/// Returns the message of the checker or of the product's assertion that has ended a run. A timeout, a signal or a
+/// panic of the harness detects nothing.
+fn detection(output: &str) -> Option<&str> {
+    let (_, panic) = output.split_once(" panicked at ")?;
+    let message = panic.lines().nth(1)?;
+    (message.starts_with(VIOLATIONS) || !panic.starts_with("tests/")).then_some(message)
+}
+
+#[test]
+fn only_checkers_and_the_products_assertions_detect_a_bug() {
+    let cases = [
+        (
+            "thread 'a' panicked at tests/sim/run.rs:1:1:\nviolations: watch: a gap",
+            true,
+        ),
+        (
+            "thread 'a' panicked at src/state/machine/mod.rs:1:1:\na gap",
+            true,
+        ),
+        (
+            "thread 'a' panicked at tests/sim/member.rs:1:1:\na runtime",
+            false,
+        ),
+        ("still running after 300s", false),
+    ];
+    for (output, is_detected) in cases {
+        assert_eq!(detection(output).is_some(), is_detected, "{output}");
+    }
+}
+
 /// At most 5% of the bugs may go undetected.
 #[test]
 #[ignore = "needs the source tree with the injected bugs: make test-long SUITE=injected-bugs"]
@@ -120,20 +151,23 @@ fn simulation_detects_injected_bugs() {
     let (bugs, missed) = (all(), AtomicU64::new(0));
     each(0..bugs.len() as u64, |at| {
         let name = bugs[at as usize].name;
-        let runs = (1..=seeds).map(|seed| (seed, run(seed, &[("INJECTED_BUG", name)])));
-        let mut failures = runs.filter(|(_, output)| !output.status.success());
-        let Some((seed, output)) = failures.next() else {
+        let detected = (1..=seeds).find_map(|seed| {
+            let output = run(seed, &[("INJECTED_BUG", name)]);
+            Some((seed, detection(&output_text(&output))?.to_string()))
+        });
+        let Some((seed, reason)) = detected else {
             missed.fetch_add(1, Ordering::Relaxed);
             return println!("{name}: missed by {seeds} seeds");
         };
-        let text = output_text(&output);
-        let mut lines = text
-            .lines()
-            .skip_while(|line| !line.contains(" panicked at "));
-        let reason = lines.nth(1).unwrap_or_default();
+        let control = run(seed, &[]);
+        assert!(
+            control.status.success(),
+            "seed {seed} also fails without {name}:\n{}",
+            output_text(&control)
+        );
         println!("{name}: seed {seed}: {reason:.150}");
     });
     let (missed, all) = (missed.into_inner(), bugs.len() as u64);
-    println!("{} of {all} mistakes noticed", all - missed);
+    println!("{} of {all} bugs detected", all - missed);
     assert!(missed * 20 <= all);
 }

@@ -24,6 +24,9 @@ const SEED_TIMEOUT: Duration = Duration::from_secs(300);
 /// The prefix of the output line with the result of a run.
 const TRACE: &str = "trace ";
 
+/// The prefix of the findings of the checkers.
+pub const VIOLATIONS: &str = "violations: ";
+
 pub fn run(seed: u64, environment: &[(&str, &str)]) -> Output {
     let program = std::env::current_exe().expect("this program");
     let mut command = Command::new(program);
@@ -71,7 +74,8 @@ fn clusters_are_linearizable_and_recover_under_faults() {
     let failed = Mutex::new(Vec::new());
     each(seeds.clone(), |seed| {
         let output = run(seed, &[]);
-        if !output.status.success() {
+        // A child that has run no test succeeds too, but has no trace.
+        if !output.status.success() || trace(&output).is_none() {
             let report = format!("seed {seed}:\n{}", output_text(&output));
             eprintln!("{report}");
             failed.lock().push(seed);
@@ -116,7 +120,7 @@ fn one_seed() {
     println!("\n{TRACE}{:016x}: {}", verdict.trace, verdict.summary);
     assert!(
         verdict.violations.is_empty(),
-        "{}",
+        "{VIOLATIONS}{}",
         verdict.violations.join("\n")
     );
 }
