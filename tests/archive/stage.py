@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
-from launcher import DIRECT, TIMEOUT, Member, Ports, initial_cluster, launch, post, run, scaled, until
+from launcher import DIRECT, THREADS, TIMEOUT, Member, Ports, initial_cluster, launch, post, run, scaled, until
 
 KV = os.environ["KV"]
 # The server, and the tool that restores it.
@@ -56,7 +56,7 @@ class Stage:
         """Starts the members that do not run, and waits for all."""
         for member in self.members:
             if not member.is_running():
-                member.spawn(self.programs[0], self.flags)
+                member.spawn(self.programs[0], self.flags, env=os.environ | THREADS)
         for member in self.members:
             member.wait_until(lambda: post(member.url, "kv/range", key=b"a"))
 

@@ -16,6 +16,9 @@ TIMEOUT = 120
 # Runs a command in its own network, where all ports are free after `ip link set lo up`. Its children end with it.
 ISOLATED = ["unshare", "-rn", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
+# Gives kv several threads for clients, as on a real server. etcd ignores the variable.
+THREADS = {"ETCD_THREADS": os.environ.get("THREADS", "3")}
+
 
 def scaled(size):
     """Multiplies a count or a duration by SCALE."""

@@ -199,7 +199,10 @@ impl Server {
     fn flags(&self) -> Vec<String> {
         let client = self.client_url();
         let peer = self.peer_url();
+        // On two cores, the default would serve clients on the main thread, which hardly any real server does.
+        let threads = std::env::var("THREADS").unwrap_or("3".into());
         vec![
+            format!("--threads={threads}"),
             format!("--data-dir={}", self.data_dir().display()),
             format!("--listen-client-urls={client}"),
             format!("--advertise-client-urls={client}"),

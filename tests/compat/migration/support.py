@@ -11,7 +11,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "harness"))
 # The tests import some of these names from here.
-from launcher import TIMEOUT, Member, Ports, initial_cluster, launch, log_tail, post, run, scaled, until
+from launcher import THREADS, TIMEOUT, Member, Ports, initial_cluster, launch, log_tail, post, run, scaled, until
 
 KV = os.path.abspath(os.environ["KV"])
 REAL = Path(os.environ["REAL_ETCD"]).absolute()
@@ -31,7 +31,7 @@ class Server(Member):
         """`program` is `kv` or a version of etcd."""
         flags = ["--bcrypt-cost=4", *flags]
         if program == "kv":
-            self.spawn([KV, "server"], flags)
+            self.spawn([KV, "server"], flags, env=os.environ | THREADS)
         else:
             # etcd then checks its database against its log when it stops.
             self.spawn([REAL / program / "etcd"], flags, env={**os.environ, "ETCD_VERIFY": "all"})
