@@ -16,7 +16,7 @@ use kv_client::{Client, Config};
 use super::cluster::{Cluster, has_full_disk, own_certificate};
 use crate::long_call::size;
 
-/// Timeout for each diagnostic request. It is short because it delays the error message.
+/// The least timeout for a diagnostic request. It is short because it delays the error message.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of existing lease IDs that are listed with the error about an unknown lease.
@@ -33,12 +33,14 @@ pub(crate) async fn explain(failure: Failure, config: Config) -> Failure {
     if !failure.diagnostics.text.is_empty() {
         return failure;
     }
+    // A raised `--command-timeout` shows that this cluster is slow or distant.
+    let timeout = TIMEOUT.max(config.request_timeout.unwrap_or_default() / 5);
     let config = Config {
-        request_timeout: Some(TIMEOUT),
+        request_timeout: Some(timeout),
         refused_limit: Some(TIMEOUT / 10),
         ..config
     };
-    match tokio::time::timeout(TIMEOUT * 3, ask(&message, &config)).await {
+    match tokio::time::timeout(timeout * 3, ask(&message, &config)).await {
         Ok(Some(diagnostics)) => failure.with_diagnostics(diagnostics),
         _ => failure,
     }
@@ -110,7 +112,8 @@ async fn leases(client: &Client) -> kv_client::Result<Diagnostics> {
 async fn revisions(config: &Config) -> Diagnostics {
     let newest = Cluster::fetch_status(config).await.revision();
     let endpoint = config.endpoint(&config.endpoints[0]);
-    let metrics = endpoint.metrics(TIMEOUT).await.unwrap_or_default();
+    let timeout = config.request_timeout.unwrap_or(TIMEOUT);
+    let metrics = endpoint.metrics(timeout).await.unwrap_or_default();
     let oldest = metrics.get("etcd_debugging_mvcc_compact_revision");
     Diagnostics::new(match oldest.filter(|oldest| *oldest > 0.0) {
         Some(oldest) => format!("Available revisions: {oldest} to {newest}"),
