@@ -34,29 +34,21 @@ impl Fixture {
     }
 
     fn at(&mut self, endpoints: &str) {
-        self.prefix += &format!("export ETCDCTL_ENDPOINTS={endpoints}; ");
+        self.prefix +=
+            &format!("export ETCDCTL_ENDPOINTS={endpoints} ETCDCTL_COMMAND_TIMEOUT=60s; ");
     }
 
     fn sh(&self, line: &str) -> String {
         text(&run(&format!("{}{line}", self.prefix), false))
     }
 
-    /// Runs a failing command and returns its output, which must contain all of `wanted`. Retries, because the message
-    /// omits cluster state that does not arrive in time.
+    /// Runs a failing command and returns its output, which must contain all of `wanted`.
     fn assert_prints(&self, line: &str, wanted: &[&str]) -> String {
-        let mut attempts = 1..5;
-        loop {
-            let shown = self.sh(line);
-            let missing: Vec<&&str> = wanted
-                .iter()
-                .filter(|part| !shown.contains(**part))
-                .collect();
-            if missing.is_empty() {
-                return shown;
-            }
-            let again = attempts.next();
-            assert!(again.is_some(), "{line}: no {missing:?} in\n{shown}");
+        let shown = self.sh(line);
+        for part in wanted {
+            assert!(shown.contains(part), "{line}: no {part:?} in\n{shown}");
         }
+        shown
     }
 
     /// Asserts that `kv` prints the wanted details for each failure, and that `etcdctl` prints only the `Error:` line.
@@ -191,7 +183,7 @@ fn timeouts_name_the_unreachable_members() {
     fixture.at(&endpoints.join(","));
     servers[1].kill();
     servers[2].kill();
-    fixture.prefix += "export ETCDCTL_COMMAND_TIMEOUT=2s; ";
+    fixture.prefix += "export ETCDCTL_COMMAND_TIMEOUT=10s; ";
     let wanted = [
         "Error: ",
         "m0 (",
@@ -252,7 +244,7 @@ fn tls_errors_name_the_mismatch() {
         ),
     ];
     for (endpoint, wanted) in cases {
-        let line = format!("kv get x --command-timeout=2s --endpoints={endpoint}");
+        let line = format!("kv get x --command-timeout=10s --endpoints={endpoint}");
         fixture.assert_prints(&line, &wanted);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command as Process, Stdio};
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use kv_storage::wal;
 use kv_storage::wal::Wal;
 use prost::Message;
 
-use crate::harness::{Server, TempDir, binary, wait_for_moment};
+use crate::harness::{Server, TempDir, binary};
 
 /// Runs `etcdctl` or `etcdutl` (the first word is `ctl` or `utl`) in `dir`. Returns its output and exit code.
 fn run(dir: &Path, words: &[&str]) -> String {
@@ -389,27 +389,18 @@ fn server_refuses_to_start_from_an_interrupted_restore() {
     save(&file, &steps);
     let mut server = Server::prepare(dir.path(), &[]);
     let url = server.peer_url();
-    let tables: PathBuf = server.data_dir().join("member/snap/db");
-    let restore_and_kill = || {
-        let mut restoring = Process::new(binary())
-            .args(["utl", "snapshot", "restore"])
-            .arg(&file)
-            .arg(format!("--data-dir={}", server.data_dir().display()))
-            .arg(format!("--initial-cluster=default={url}"))
-            .arg(format!("--initial-advertise-peer-urls={url}"))
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("the program runs");
-        wait_for_moment("the restore creates the tables", || tables.exists());
-        restoring.kill().expect("a process to kill");
-        restoring.wait().expect("a process to reap")
-    };
-    let mut attempts = 1..10;
-    while restore_and_kill().success() {
-        let again = attempts.next();
-        assert!(again.is_some(), "it was done before it was killed");
-        fs::remove_dir_all(server.data_dir()).expect("a directory to remove");
-    }
+    // The kernel kills the restore when a file exceeds 4 MiB. The log's files have exactly that size.
+    let restore = Process::new("sh")
+        .args(["-c", r#"ulimit -c 0; ulimit -f 8192; exec "$0" "$@""#])
+        .arg(binary())
+        .args(["utl", "snapshot", "restore"])
+        .arg(&file)
+        .arg(format!("--data-dir={}", server.data_dir().display()))
+        .arg(format!("--initial-cluster=default={url}"))
+        .arg(format!("--initial-advertise-peer-urls={url}"))
+        .output()
+        .expect("the program runs");
+    assert_eq!(restore.status.code(), None, "{restore:?}");
     server.spawn();
     let ended = server.wait_ready_or_end().expect_err("there is no member");
     assert_eq!(ended.code(), Some(1));

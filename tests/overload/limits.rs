@@ -443,22 +443,16 @@ fn expensive_txn_comparisons_do_not_starve_a_put() {
             let kvs = found.expect("an answer").into_inner().kvs;
             kvs.first().map_or(0, |kv| kv.version)
         };
-        // Try three times: a busy machine can pause this test until all transactions are done.
-        let mut was_served = false;
-        for round in 0..3 {
-            let calls = (0..CALLS).map(|n| call(2 * n + 1, path, Some("x"), &request));
-            let _connection = begin(&format!("127.0.0.1:{}", server.client_port()), calls);
-            let (before, all) = (round * i64::from(CALLS), (round + 1) * i64::from(CALLS));
-            eventually("the first is done", async || done(0).await > before).await;
-            let put = kv.put(put("other", 0)).await.expect("an answer");
-            let revision = put.into_inner().header.expect("a header").revision;
-            was_served |= done(revision).await < all;
-            eventually("all are done", async || done(0).await == all).await;
-            if was_served {
-                break;
-            }
-        }
-        assert!(was_served);
+        let calls = (0..CALLS).map(|n| call(2 * n + 1, path, Some("x"), &request));
+        let _connection = begin(&format!("127.0.0.1:{}", server.client_port()), calls);
+        let all = i64::from(CALLS);
+        eventually("the first is done", async || done(0).await > 0).await;
+        let put = kv.put(put("other", 0)).await.expect("an answer");
+        let revision = put.into_inner().header.expect("a header").revision;
+        let before = done(revision).await;
+        println!("the put followed {before} of {all} transactions");
+        assert!(before < all);
+        eventually("all are done", async || done(0).await == all).await;
     });
 }
 
