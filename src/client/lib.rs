@@ -3,6 +3,21 @@
 //! A [`Client`] is cheap to clone. Creating one does not wait for a connection, unless it has to log in. Instead, every
 //! call waits for a reachable server until the call's timeout. Calls are grouped by service: [`Client::kv`],
 //! [`Client::watch`], [`Client::lease`], [`Client::cluster`], [`Client::maintenance`], [`Client::auth`].
+//!
+//! ```no_run
+//! use kv_api::etcdserverpb::{PutRequest, RangeRequest};
+//! use kv_client::{Client, Config};
+//!
+//! # async fn example() -> kv_client::Result<()> {
+//! let client = Client::connect(Config::new(["127.0.0.1:2379"])).await?;
+//! let put = PutRequest { key: "color".into(), value: "blue".into(), ..Default::default() };
+//! client.kv().put(put).await?;
+//!
+//! let get = RangeRequest { key: "color".into(), ..Default::default() };
+//! assert_eq!(client.kv().range(get).await?.kvs[0].value, "blue");
+//! # Ok(())
+//! # }
+//! ```
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
