@@ -8,8 +8,6 @@ BINARY  := $(or $(KV),$(RELEASE))
 CARGO   ?= cargo
 PREFIX  ?= /usr/local
 DESTDIR ?=
-# Stable rustfmt accepts these options only on the command line.
-STYLE   := --config imports_granularity=Module,group_imports=StdExternalCrate
 
 # docs/reference/releases.md describes these. target/dist belongs to Cargo's profile of that name.
 DIST    ?= target/packages
@@ -47,11 +45,13 @@ docs: ## Build the book in target/book, and check its links and its length
 	@tests/run docs
 
 format: ## Format the Rust code
-	$(CARGO) fmt --all -- $(STYLE)
+	$(CARGO) fmt --all
 
-check: ## Check the format, the lints and the dependencies; needs cargo-deny
-	$(CARGO) fmt --all --check -- $(STYLE)
-	$(CARGO) clippy --workspace --all-targets -- -D warnings && $(CARGO) deny check $(CHECKS)
+check: ## Check the format, the lints, the doc comments and the dependencies; needs cargo-deny
+	$(CARGO) fmt --all --check
+	$(CARGO) clippy --workspace --all-targets -- -D warnings
+	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --no-deps --document-private-items
+	$(CARGO) deny check $(CHECKS)
 
 test: ## Run the short tests of all crates
 	tests/harness/tools.sh
