@@ -15,7 +15,7 @@ ARCHS   ?= amd64 arm64
 FORMATS ?= tar deb rpm oci
 
 .PHONY: help build run install uninstall dist generate docs format check
-.PHONY: test test-compat test-long test-console test-packaging bench ci
+.PHONY: test test-all test-compat test-long test-console test-packaging bench ci
 
 help: ## Print this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' Makefile
@@ -53,9 +53,11 @@ check: ## Check the format, the lints, the doc comments and the dependencies; ne
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --no-deps --document-private-items
 	$(CARGO) deny check $(CHECKS)
 
-test: ## Run the short tests of all crates
-	tests/harness/tools.sh
-	$(CARGO) test --no-fail-fast
+test: ## Run all unit tests, and the quick tests with real processes
+	@tests/run rust quick
+
+test-all: test ## Add the Rust tests that are slow, or need FUSE, user namespaces or other programs
+	@tests/run rust full
 
 test-compat: ## Compare with etcd: SUITE=transcripts|go-client|clients|kubernetes|migration [PROXY=1]
 	@tests/run compat $(SUITE)

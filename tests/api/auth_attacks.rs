@@ -149,6 +149,7 @@ async fn permission_for_one_key_allows_no_range_watch() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn passwords_are_never_stored_or_logged() {
     const SECRETS: [&str; 3] = ["Canary-one-7f3a", "Canary-two-7f3a", "Canary-bad-7f3a"];
     let mut world = World::new().await;
@@ -259,6 +260,7 @@ async fn names_and_passwords_are_limited_in_length_only() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn failed_logins_do_not_delay_reads() {
     let world = World::new().await;
     let attempts = scaled(1000);

@@ -279,6 +279,7 @@ async fn lagging_member_accepts_a_token_issued_after_auth_enable() {
 /// A serializable read may be stale, and so may its permission check. It must never return data that was written after
 /// the permission was revoked.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn stale_read_returns_nothing_written_after_a_revocation() {
     let cluster = Cluster::new("lagging-reads", &LONG_ELECTION_TIMEOUT).await;
     cluster
@@ -359,6 +360,7 @@ async fn until_pings(server: &Server, count: u64) {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn new_watch_on_a_lagging_member_reports_no_old_events() {
     let cluster = Cluster::new("lagging-watch", &LONG_ELECTION_TIMEOUT).await;
     let (paused, other) = cluster.follower().await;
@@ -397,6 +399,7 @@ async fn new_watch_on_a_lagging_member_reports_no_old_events() {
 
 /// A backup is needed most when the quorum is lost.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn root_can_take_a_snapshot_without_quorum() {
     let mut cluster = Cluster::new("lagging-alone", &[]).await;
     cluster

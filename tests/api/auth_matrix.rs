@@ -677,6 +677,7 @@ async fn call_and_expect(caller: &Caller, method: Method, row: &Row) -> Option<(
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn every_method_enforces_permissions_for_every_caller() {
     let world = World::new().await;
     let (mut cells, mut wrong) = (0, Vec::new());

@@ -203,6 +203,7 @@ fn real_etcdctl_connects_with_a_client_certificate() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn rotation_under_load_causes_no_failed_request() {
     let dir = TempDir::new("key-rotation");
     let dir = dir.path();
@@ -254,6 +255,7 @@ async fn rotation_under_load_causes_no_failed_request() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn commands_never_lose_a_key_by_mistake() {
     let dir = TempDir::new("key-commands");
     let dir = dir.path();

@@ -173,6 +173,7 @@ fn peak_memory_mib(server: &Server) -> usize {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn oversized_bodies_are_rejected_with_bounded_memory() {
     let dir = TempDir::new("gateway-endless");
     let server = Server::start(dir.path(), &[]);
@@ -317,6 +318,7 @@ fn wildcard_address_accepts_ipv6_too() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn space_freed_by_compaction_is_usable_at_once() {
     let dir = TempDir::new("gateway-room");
     let server = Server::start(dir.path(), &["--quota-backend-bytes=8000000"]);

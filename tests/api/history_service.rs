@@ -63,6 +63,7 @@ async fn revision_at(client: &Client, wall_time_ms: i64) -> RevisionAtResponse {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn all_members_report_the_same_origin_for_each_kind_of_change() {
     let dir = TempDir::new("origins");
     let servers = Server::start_cluster(dir.path(), 3, &[]);
@@ -164,6 +165,7 @@ async fn compaction_keeps_the_period_of_keep_history_and_removes_the_rest() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn keep_history_yields_before_the_quota_is_reached() {
     let dir = TempDir::new("keep-history-quota");
     let flags = [
@@ -190,6 +192,7 @@ async fn keep_history_yields_before_the_quota_is_reached() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn keep_history_yields_before_the_index_fills_the_memory() {
     let dir = TempDir::new("keep-history-memory");
     let flags = [

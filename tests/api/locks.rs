@@ -74,6 +74,7 @@ async fn until_waiting(channel: &Channel, count: usize) {
 
 /// One member cleans up after the cancelled first call, while the retry at another member uses the same key.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn lock_call_retried_at_another_member_holds_the_lock_if_it_succeeds() {
     let dir = TempDir::new("locks-repeated");
     let servers = Server::start_cluster(dir.path(), 3, &[LONG_REQUESTS]);

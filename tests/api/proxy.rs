@@ -67,6 +67,7 @@ async fn forwards_unary_and_streaming_calls() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn watchers_of_the_same_range_share_one_upstream_watch() {
     let dir = TempDir::new("proxy-share");
     let server = Server::start(dir.path(), &[]);
@@ -581,6 +582,7 @@ async fn expired_token_cannot_renew_on_a_new_stream() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn slow_watcher_blocks_no_other_and_misses_no_event() {
     let dir = TempDir::new("proxy-slow");
     let server = Server::start(dir.path(), &[]);

@@ -19,6 +19,7 @@ async fn calls(server: &Server, method: &str) -> f64 {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn writes_go_to_the_leader_and_reads_to_all_nearby_members() {
     let dir = TempDir::new("proxy-leader");
     let servers = Server::start_cluster(dir.path(), 3, &[]);
@@ -93,6 +94,7 @@ enum Fault {
 /// The leader fails while there are readers, a writer, watchers and a lease. Only a write in flight may get an error,
 /// and no client waits for the old leader to return.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn leader_failure_causes_only_a_short_delay() {
     let dir = TempDir::new("proxy-failover");
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);

@@ -367,6 +367,7 @@ fn closed_watch_streams_leak_no_watchers() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn unread_watch_streams_use_bounded_memory() {
     let dir = TempDir::new("server-unread");
     let flags = ["--value-cache-bytes=1000000", "--unsafe-no-fsync"];
@@ -556,6 +557,7 @@ fn generated_lease_id_skips_ids_in_use() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn physical_compaction_responds_after_it_finishes() {
     let dir = TempDir::new("server-compact");
     let server = Server::start(dir.path(), &[]);

@@ -308,6 +308,7 @@ async fn put(servers: &[Server], dialer: &Dialer) {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn ca_rotation_causes_no_failed_request() {
     let dir = TempDir::new("tls-cluster");
     let (old, new) = (Authority::new("old"), Authority::new("new"));
@@ -353,6 +354,7 @@ async fn ca_rotation_causes_no_failed_request() {
 
 /// etcd accepts all of these certificates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "full set: needs other programs"]
 async fn unsupported_certificates_are_found_in_files_and_at_peer_urls() {
     let dir = TempDir::new("tls-unsupported");
     let sh = |line: &str| text(&run(&format!("cd {}; {line}", dir.path().display()), false));

@@ -164,6 +164,7 @@ fn extreme_ttls_and_indexes_are_handled() {
 
 /// One client announces a body of 1 GiB. Many others announce a size just within the limit and never finish it.
 #[test]
+#[ignore = "full set: slow"]
 fn large_forms_use_bounded_memory() {
     const GIGABYTE: usize = 1 << 30;
     let dir = TempDir::new("v2-forms");
@@ -197,6 +198,7 @@ fn large_forms_use_bounded_memory() {
 
 /// Each write stores 1 MB of paths. A deletion of their directory copies all of them at once.
 #[test]
+#[ignore = "full set: slow"]
 fn new_keys_are_rejected_before_their_deletion_exceeds_the_memory_limit() {
     let dir = TempDir::new("v2-paths");
     let server = Server::start(dir.path(), &["--memory-limit=256MiB"]);
@@ -252,6 +254,7 @@ fn path_that_is_both_long_and_deep_is_rejected() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn large_roles_and_long_lists_of_them_are_served() {
     let dir = TempDir::new("v2-roles");
     let server = Server::start(dir.path(), &[]);

@@ -134,6 +134,7 @@ async fn each_connection_has_a_client_by_default() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn each_etcd_benchmark_command_prints_its_report() {
     let dir = TempDir::new("bench-reports");
     let server = Server::start(dir.path(), &["--unsafe-no-fsync"]);
@@ -445,6 +446,7 @@ async fn on_blocking_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send +
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn mixed_load_measures_each_request_type_and_deletes_its_keys() {
     let dir = TempDir::new("bench-mix");
     let server = Server::start(dir.path(), &["--unsafe-no-fsync"]);
@@ -474,6 +476,7 @@ async fn mixed_load_measures_each_request_type_and_deletes_its_keys() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn latencies_match_injected_delays() {
     let dir = TempDir::new("bench-delays");
     let server = Server::start(dir.path(), &[]);
@@ -510,6 +513,7 @@ async fn latencies_match_injected_delays() {
 /// A one-second stall delays all requests that were due in that second. A tool that waits for each response never sends
 /// them, and so does not count them (coordinated omission).
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn fixed_rate_latencies_avoid_coordinated_omission() {
     let dir = TempDir::new("bench-stall");
     let server = Server::start(dir.path(), &[]);
@@ -531,6 +535,7 @@ async fn fixed_rate_latencies_avoid_coordinated_omission() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn json_report_has_the_resource_usage_of_the_member() {
     let dir = TempDir::new("bench-usage");
     let server = Server::start(dir.path(), &[]);

@@ -81,6 +81,7 @@ fn etcdctl_supports_cobra_completion_scripts() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn keys_leases_members_and_users_are_completed_from_the_cluster() {
     let dir = TempDir::new("live");
     link_names(dir.path());
@@ -133,6 +134,7 @@ fn is_installed(shell: &str) -> bool {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn tab_completes_in_the_real_shells() {
     let dir = TempDir::new("shells");
     link_names(dir.path());
@@ -181,6 +183,7 @@ fn tab_completes_in_the_real_shells() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn the_client_shell_completes_commands_and_keeps_its_history() {
     let dir = TempDir::new("client-shell");
     link_names(dir.path());

@@ -51,6 +51,7 @@ fn check(fixture: &Fixture, command: &str, output: &[&str]) {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn concept_pages_show_real_output() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/concepts");
     for name in ["revisions.md", "transactions.md", "leases.md", "watches.md"] {

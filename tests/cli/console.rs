@@ -341,6 +341,7 @@ fn writes_fail_if_the_data_has_changed_and_keep_the_lease() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn a_large_prefix_is_checked_and_deleted() {
     let dir = TempDir::new("console");
     let flags = ["--unsafe-no-fsync", "--max-txn-ops=20000"];
@@ -478,6 +479,7 @@ fn undo_fails_if_a_lease_has_ended_since_the_preview() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn a_deletion_is_found_in_the_log_and_undone() {
     let dir = TempDir::new("console");
     let server = Server::start(dir.path(), &["--unsafe-no-fsync"]);
@@ -539,6 +541,7 @@ fn large_requests_are_rejected() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn a_restarted_member_that_has_forgotten_the_token_causes_a_new_login() {
     let dir = TempDir::new("console");
     let mut servers = Server::start_cluster(dir.path(), 3, &["--bcrypt-cost=4"]);

@@ -100,6 +100,7 @@ fn reports_a_nearly_full_and_a_full_store() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn full_store_recovers_after_a_deletion_and_a_compaction_unless_that_is_off() {
     let dirs = ["doctor-no-recovery", "doctor-recovery"].map(TempDir::new);
     let quota = "--quota-backend-bytes=3000000";
@@ -127,6 +128,7 @@ fn full_store_recovers_after_a_deletion_and_a_compaction_unless_that_is_off() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn pasted_commands_free_a_full_store_despite_a_slow_compaction() {
     let dir = TempDir::new("doctor-paste");
     let flags = [
@@ -157,6 +159,7 @@ fn pasted_commands_free_a_full_store_despite_a_slow_compaction() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn reports_unreachable_members_and_lost_quorum() {
     let dir = TempDir::new("doctor-lost");
     let quick = ["--heartbeat-interval=50", "--election-timeout=500"];
@@ -221,6 +224,7 @@ fn reports_a_lost_quorum_although_the_login_fails() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn names_the_reason_why_a_running_member_does_not_answer() {
     let dir = TempDir::new("doctor-waits");
     let mut servers = Server::start_cluster(dir.path(), 3, &["--wait-for-disk=1h"]);
@@ -255,6 +259,7 @@ fn names_the_reason_why_a_running_member_does_not_answer() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn reports_misconfigured_members() {
     let dir = TempDir::new("doctor-odd");
     let mut servers: Vec<Server> = (0..2)
@@ -296,6 +301,7 @@ fn reports_misconfigured_members() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn reports_an_overloaded_member() {
     let dir = TempDir::new("doctor-overrun");
     let small = vec!["prlimit".into(), "--nofile=2000:2000".into()];
@@ -355,6 +361,7 @@ fn reports_an_overloaded_member() {
 }
 
 #[test]
+#[ignore = "full set: needs FUSE"]
 fn reports_a_slow_disk() {
     let dir = TempDir::new("doctor-slow");
     let disk = LossyDisk::mount(&dir.path().join("disk"));
@@ -371,6 +378,7 @@ fn reports_a_slow_disk() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn reports_a_slow_network_and_a_lagging_member() {
     let dir = TempDir::new("doctor-far");
     // The doctor measures lag in log entries, and concurrent writes share one entry. To build up lag, use few writers,
@@ -562,6 +570,7 @@ fn rejected_certificates_are_reported_at_once() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn reports_a_peer_certificate_from_another_ca() {
     let dir = TempDir::new("doctor-peers");
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
@@ -604,6 +613,7 @@ fn reports_a_peer_certificate_from_another_ca() {
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn reports_an_expiring_certificate_and_low_disk_space() {
     let dir = TempDir::new("doctor-disk");
     let made = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 9 -subj /CN=member";

@@ -176,6 +176,7 @@ fn permission_errors_show_the_users_roles() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn timeouts_name_the_unreachable_members() {
     let mut fixture = Fixture::new("silence");
     let mut servers = Server::start_cluster(&fixture.server_dir(), 3, &[]);
@@ -195,6 +196,7 @@ fn timeouts_name_the_unreachable_members() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn port_in_use_error_says_how_to_find_the_other_process() {
     let fixture = Fixture::new("taken");
     let server = Server::start(&fixture.server_dir(), &[]);
@@ -212,6 +214,7 @@ fn port_in_use_error_says_how_to_find_the_other_process() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn tls_errors_name_the_mismatch() {
     let fixture = Fixture::new("names");
     let made = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 9 -subj /CN=other \

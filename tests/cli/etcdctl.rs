@@ -91,6 +91,7 @@ fn first_variable_id(text: &str) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn transcripts_match_the_golden_texts() {
     transcript::replay("tests/cli/transcripts/ctl", || {
         let mut fixture = Fixture::new();

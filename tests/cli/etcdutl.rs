@@ -383,13 +383,15 @@ fn bumped_restore_rejects_old_revisions_as_compacted() {
 fn server_refuses_to_start_from_an_interrupted_restore() {
     let dir = TempDir::new("utl-killed");
     let file = dir.path().join("snap.db");
-    let value = "v".repeat(100_000);
-    let steps: Vec<String> = (0..500).map(|key| format!("{key}={value}")).collect();
+    let value = |key| "v".repeat(if key == 250 { 5 << 20 } else { 100_000 });
+    let steps: Vec<String> = (0..500)
+        .map(|key| format!("{key}={}", value(key)))
+        .collect();
     let steps: Vec<&str> = steps.iter().map(String::as_str).collect();
     save(&file, &steps);
     let mut server = Server::prepare(dir.path(), &[]);
     let url = server.peer_url();
-    // The kernel kills the restore when a file exceeds 4 MiB. The log's files have exactly that size.
+    // The kernel kills the restore when a file exceeds 4 MiB, the size of the log's files. The large value causes that.
     let restore = Process::new("sh")
         .args(["-c", r#"ulimit -c 0; ulimit -f 8192; exec "$0" "$@""#])
         .arg(binary())

@@ -49,6 +49,7 @@ fn usage_errors_suggest_the_right_command() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn server_prints_three_lines_at_a_terminal() {
     let dir = TempDir::new("calm");
     let (client, peer) = (free_port(), free_port());
@@ -92,6 +93,7 @@ fn at(server: &Server) -> String {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn output_formats_are_readable_at_a_terminal() {
     let dir = TempDir::new("terminal");
     let server = Server::start(dir.path(), &[]);
@@ -178,6 +180,7 @@ fn output_formats_are_readable_at_a_terminal() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn range_delete_supports_dry_run_and_yes() {
     let dir = TempDir::new("delete");
     let server = Server::start(dir.path(), &[]);
@@ -208,6 +211,7 @@ fn range_delete_supports_dry_run_and_yes() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn doctor_reports_a_full_store_and_lost_members() {
     let dir = TempDir::new("doctor");
     let mut servers = Server::start_cluster(dir.path(), 3, &["--quota-backend-bytes=300000"]);
@@ -281,6 +285,7 @@ fn top_shows_the_latency_of_a_few_requests() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn top_refreshes_until_ctrl_c_and_leaves_the_terminal_usable() {
     let dir = TempDir::new("top");
     std::os::unix::fs::symlink(binary(), dir.path().join("kv")).expect("a link");
@@ -306,6 +311,7 @@ fn top_refreshes_until_ctrl_c_and_leaves_the_terminal_usable() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn server_flag_overrides_its_variable_only_at_a_terminal() {
     // The flag's value is invalid, so the error shows which value was used.
     let line = "ETCD_HEARTBEAT_INTERVAL=100 kv server --heartbeat-interval=0";
@@ -323,6 +329,7 @@ fn server_flag_overrides_its_variable_only_at_a_terminal() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn backup_of_one_endpoint_warns_without_a_quorum() {
     let dir = TempDir::new("lone-backup");
     let mut servers = Server::start_cluster(dir.path(), 2, &[]);
@@ -339,6 +346,7 @@ fn backup_of_one_endpoint_warns_without_a_quorum() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn status_lists_the_members_without_a_quorum() {
     let dir = TempDir::new("lone-status");
     let mut servers = Server::start_cluster(dir.path(), 2, &[]);
@@ -352,6 +360,7 @@ fn status_lists_the_members_without_a_quorum() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn defrag_reports_sizes_only_at_a_terminal() {
     let dir = TempDir::new("defrag");
     let server = Server::start(dir.path(), &[]);

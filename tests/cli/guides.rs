@@ -130,16 +130,19 @@ fn empty_machine() -> String {
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn install_guide_works() {
     run_page(&read("docs/start/install.md"), &empty_machine());
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn first_keys_page_works() {
     run_page(&read("docs/start/first-keys.md"), LONG_TIMEOUTS);
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn backup_guide_works() {
     run_guide("backup.md");
 }
@@ -173,6 +176,7 @@ fn tools_for_real_etcd_guide_works() {
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn from_etcd_guide_works() {
     let root = env!("CARGO_MANIFEST_DIR");
     let before = format!(
@@ -199,6 +203,7 @@ fn run_cluster_guide(checks: &str) {
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn cluster_guide_works() {
     run_cluster_guide("");
 }
@@ -224,41 +229,49 @@ fn real_etcdctl_connects_to_the_cluster_of_the_guide() {
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn live_migration_guide_works() {
     run_guide("live-migration.md");
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn members_guide_works() {
     run_guide("members.md");
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn discovery_guide_works() {
     run_guide("discovery.md");
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn certificates_guide_works() {
     run_guide("certificates.md");
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn upgrade_guide_works() {
     run_guide("upgrade.md");
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn monitoring_guide_works() {
     run_guide("monitoring.md");
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn systemd_guide_works() {
     run_guide("systemd.md");
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn clients_guide_works() {
     run_guide("clients.md");
 }
@@ -281,31 +294,37 @@ fn clients_guide_shows_the_tested_programs() {
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn undo_guide_works() {
     run_guide("undo.md");
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn users_guide_works() {
     run_guide("users.md");
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn console_guide_works() {
     run_guide("console.md");
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn containers_guide_works() {
     run_guide("containers.md");
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn kubernetes_guide_works() {
     run_guide("kubernetes.md");
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn local_cluster_page_works() {
     // Set a command timeout that outlasts an election on a busy machine. The page's read without a quorum waits that
     // long.

@@ -96,6 +96,7 @@ fn script() -> String {
 
 /// The examples use the default ports, so they run in their own network namespace.
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn all_examples_work() {
     let dir = TempDir::new("help-examples");
     let programs = binary().parent().expect("a directory").to_path_buf();
@@ -123,6 +124,7 @@ fn entries(help: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn every_help_has_a_tested_example_and_fits_80_columns() {
     let mut pending = vec!["kv".to_string()];
     let mut count = 0;

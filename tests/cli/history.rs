@@ -46,6 +46,7 @@ fn history_log_and_blame_name_the_author() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn log_shows_a_deleted_prefix_in_one_line_without_expired_keys() {
     let fill = "for key in 1 2 3 4 5 6; do kv put app/$key x; done; kv del app/ --prefix; kv put lock x --ttl=1
         timeout 60 sh -c 'while kv keys | grep -q lock; do :; done'";
@@ -122,6 +123,7 @@ fn times_select_revisions() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn undo_changes_nothing_without_confirmation() {
     Fixture::new(1).check(&[
         ("kv put a 1; kv put a 2", 0, "OK\n"),
@@ -164,6 +166,7 @@ fn undo_changes_nothing_without_confirmation() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn the_command_after_a_deletion_keeps_later_changes() {
     let delete = at_terminal("kv del --prefix --yes -- '-p '", "");
     Fixture::new(1).check(&[
@@ -206,6 +209,7 @@ fn the_command_after_a_deletion_keeps_later_changes() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn the_command_after_a_transaction_covers_its_keys() {
     let txn = at_terminal("kv txn <txn", "");
     Fixture::new(1).check(&[
@@ -273,6 +277,7 @@ fn keys_keep_their_lease_and_need_a_flag_if_it_has_ended() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn hostile_keys_and_values_are_escaped_and_come_back_unchanged() {
     let fill = r#"key=$(printf 'k\033[2J\n\377'); printf '\033[2J' | kv put "$key"; kv put k2 1
         head -c 1000000 /dev/urandom >large; kv put "$key" <large; kv put k3 <large; kv get k --prefix >before"#;
@@ -480,6 +485,7 @@ async fn a_new_plan_continues_an_undo_that_stopped_between_batches() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn undo_reaches_any_revision_within_low_server_limits() {
     let seed = test_seed();
     let mut random = fastrand::Rng::with_seed(seed);

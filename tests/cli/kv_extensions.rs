@@ -27,6 +27,7 @@ fn extra_arguments_are_rejected_with_a_suggestion() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn lock_ends_its_command_when_the_lease_is_lost() {
     let fixture = Fixture::new(1);
     let revoke = "kv lease revoke ${ETCD_LOCK_KEY#*/}";

@@ -1,5 +1,6 @@
 //! The commands, as a person or a script uses them, and the documents that show them.
 
+mod archive;
 mod bench;
 mod completion;
 mod concepts;

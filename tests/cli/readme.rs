@@ -9,6 +9,7 @@ use crate::cli::guides::{LONG_TIMEOUTS, run_page};
 use crate::harness::{Server, TempDir, binary};
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn readme_first_session_works() {
     // A reader ends the watch with Ctrl-C, and the test after the first event. The benchmark ignores the variables for
     // timeouts.
@@ -23,6 +24,7 @@ fn readme_first_session_works() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn http_page_examples_work() {
     // The test sets `ETCD` to its own server's address.
     run_commands(&page("docs/reference/http.md"), "$ ETCD=");

@@ -66,6 +66,7 @@ fn an_export_has_the_writes_that_are_only_in_the_log() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn a_rejected_export_writes_nothing() {
     let dir = TempDir::new("export-rejected");
     let mut server = Server::start(dir.path(), &[]);
@@ -112,6 +113,7 @@ fn a_rejected_export_writes_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn a_snapshot_has_the_format_of_etcd_and_ignores_a_later_compaction() {
     let dir = TempDir::new("export-snapshot");
     let mut server = Server::start(dir.path(), &["--bcrypt-cost=4"]);

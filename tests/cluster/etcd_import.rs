@@ -114,21 +114,25 @@ fn imported_member_answers_like_etcd(version: &str) {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn imported_member_answers_like_etcd_3_4() {
     imported_member_answers_like_etcd("3.4");
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn imported_member_answers_like_etcd_3_5() {
     imported_member_answers_like_etcd("3.5");
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn imported_member_answers_like_etcd_3_6() {
     imported_member_answers_like_etcd("3.6");
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn imported_member_answers_like_etcd_3_7() {
     imported_member_answers_like_etcd("3.7");
 }
@@ -173,6 +177,7 @@ fn writes_survive_a_restart_and_the_removal_of_etcds_files() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn member_does_not_start_after_etcd_has_run_again() {
     let fixture = Fixture::new("3.5");
     let mut server = fixture.server("early");
@@ -226,6 +231,7 @@ fn lost_data_of_kv_is_not_imported_again() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn import_that_was_interrupted_between_its_two_renames_is_completed() {
     let fixture = Fixture::new("3.6").with_old_database();
     let mut server = fixture.server("replayed");
@@ -241,6 +247,7 @@ fn import_that_was_interrupted_between_its_two_renames_is_completed() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn members_that_all_lost_the_data_of_kv_do_not_start_an_empty_cluster() {
     let fixture = Fixture::new("three");
     let mut servers = start_members(&fixture, &["ahead", "behind", "stale"]);
@@ -367,6 +374,7 @@ fn unusable_directory_is_refused_and_not_changed() {
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn full_disk_is_reported_before_the_import() {
     let fixture = Fixture::new("3.7");
     let server = fixture.server("late");
@@ -383,6 +391,7 @@ fn full_disk_is_reported_before_the_import() {
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn database_on_another_disk_is_refused() {
     let fixture = Fixture::new("3.7");
     let server = fixture.server("late");
@@ -417,6 +426,7 @@ fn incomplete_last_write_is_ignored() {
 
 /// `SCALE` multiplies the number of interrupted imports.
 #[test]
+#[ignore = "full set: slow"]
 fn killed_import_starts_again() {
     let mut random = seeded();
     let fixture = Fixture::new("3.6").with_old_database();
@@ -512,6 +522,7 @@ fn damage(bytes: &mut Vec<u8>, random: &mut fastrand::Rng) -> bool {
 /// `SCALE` multiplies the number of damaged files. bbolt has no checksums, so a bit flip may
 /// change one record, but must never remove one.
 #[test]
+#[ignore = "full set: slow"]
 fn damaged_directory_is_rejected_or_read_completely() {
     let mut random = seeded();
     let mut outcomes = BTreeMap::<&str, u64>::new();
@@ -607,6 +618,7 @@ fn database_without_a_log_needs_both_meta_pages() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn snapshots_of_etcd_are_described_and_restored() {
     for version in VERSIONS {
         let fixture = Fixture::new(version);

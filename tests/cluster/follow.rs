@@ -468,6 +468,7 @@ async fn there_and_back(etcd: Option<&Path>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "full set: slow"]
 async fn no_write_is_lost_or_repeated_there_and_back() {
     there_and_back(None).await;
 }

@@ -67,6 +67,7 @@ async fn assert_members(servers: &[Server]) {
 
 /// As in a StatefulSet, each joiner lists itself, the other joiners, and an address where nothing runs.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn four_joiners_at_once_become_voters() {
     let dir = TempDir::new("join-four");
     let prepared = (0..5).map(|number| Server::prepare_member(dir.path(), number, &[]));
@@ -182,6 +183,7 @@ async fn write(load: Arc<Load>) {
 
 /// Each replacement takes 30 seconds. `SCALE=60` replaces each member 20 times.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn replacements_at_new_addresses_lose_no_write() {
     let mut rng = Rng::with_seed(test_seed());
     let dir = TempDir::new("join-replace");
@@ -245,6 +247,7 @@ async fn replacements_at_new_addresses_lose_no_write() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn replaced_founder_is_told_to_join() {
     let dir = TempDir::new("join-founder");
     let mut founder = Server::prepare_member(dir.path(), 0, &[]);

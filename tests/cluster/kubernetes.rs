@@ -149,6 +149,7 @@ async fn client(urls: &[String], files: &Options) -> Client {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn kubeadm_init_join_and_reset_work() {
     let dir = TempDir::new("kubeadm");
     let authority = Authority::new("etcd-ca");

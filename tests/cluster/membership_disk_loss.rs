@@ -71,6 +71,7 @@ async fn assert_no_stale_leader(stale: &Server, empty: &Server) {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn member_with_an_empty_disk_rejoins_under_a_new_id() {
     let dir = TempDir::new("forgotten-existing");
     let mut servers = cluster_with_a_stale_member(&dir).await;
@@ -129,6 +130,7 @@ async fn process_with_copied_flags_does_not_replace_a_running_member() {
 
 /// As after a power cut, the only member with the latest writes is the last to restart.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn initial_member_with_an_empty_disk_elects_no_stale_leader() {
     let dir = TempDir::new("forgotten-new");
     let mut servers = cluster_with_a_stale_member(&dir).await;
@@ -150,6 +152,7 @@ async fn initial_member_with_an_empty_disk_elects_no_stale_leader() {
 
 /// The disk is mounted once before the cluster has replaced the member, and once after.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn a_member_continues_when_its_disk_is_mounted_late() {
     let dir = TempDir::new("late-disk");
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);

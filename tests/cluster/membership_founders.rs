@@ -66,6 +66,7 @@ async fn keys(server: &Server) -> BTreeSet<Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "full set: slow"]
 async fn first_member_with_an_empty_disk_rejoins_and_loses_no_write() {
     let dir = TempDir::new("first-wiped");
     let mut servers = first_member(&dir).await;
@@ -99,6 +100,7 @@ async fn first_member_with_an_empty_disk_rejoins_and_loses_no_write() {
 
 /// The ID of a restored cluster differs from the one in the flags.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn first_member_of_a_restored_cluster_rejoins() {
     let dir = TempDir::new("first-restored");
     let mut servers = first_member(&dir).await;
@@ -134,6 +136,7 @@ fn assert_exits_with(server: &mut Server, text: &str) {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn first_member_that_founded_a_second_cluster_stops_when_the_others_return() {
     let dir = TempDir::new("first-alone");
     let mut servers = first_member(&dir).await;
@@ -162,6 +165,7 @@ async fn first_member_that_founded_a_second_cluster_stops_when_the_others_return
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn first_member_with_another_token_founds_a_new_cluster() {
     let dir = TempDir::new("first-token");
     let mut servers = first_member(&dir).await;
@@ -188,6 +192,7 @@ async fn first_member_with_the_default_token_does_not_found_beside_a_cluster_tha
 
 /// An operator tries to grow a cluster of one without `member add`.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn single_member_keeps_its_data_if_others_found_a_cluster_with_its_address() {
     let dir = TempDir::new("grown-wrongly");
     let mut servers = first_member(&dir).await;
@@ -205,6 +210,7 @@ async fn single_member_keeps_its_data_if_others_found_a_cluster_with_its_address
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn members_with_a_new_token_found_an_empty_cluster_at_the_same_addresses() {
     let dir = TempDir::new("new-token");
     let mut servers = Server::start_cluster(dir.path(), 3, &["--wait-for-disk=0s"]);
@@ -227,6 +233,7 @@ async fn members_with_a_new_token_found_an_empty_cluster_at_the_same_addresses()
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn founder_with_a_mistyped_token_reports_the_mismatch_and_does_not_join() {
     let dir = TempDir::new("mistyped-token");
     let prepared = (0..3).map(|number| Server::prepare_member(dir.path(), number, &[]));

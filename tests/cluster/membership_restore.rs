@@ -35,6 +35,7 @@ async fn move_leader_to(servers: &[Server], number: usize) {
 /// In the first round, the third member has the data from before the restore. In the second round, the same file is
 /// restored again, and the third member has the data of the first restored cluster.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn an_old_member_does_not_undo_a_restore() {
     let dir = TempDir::new("restore-undone");
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);

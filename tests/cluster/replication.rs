@@ -94,6 +94,7 @@ async fn assert_compare_only_txn_needs_quorum(servers: &[Server]) {
 
 /// While the new member receives a snapshot, the log advances by more entries than the leader retains.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn new_member_catches_up_under_continuous_writes() {
     let dir = TempDir::new("joins-under-load");
     let flags = ["--snapshot-count=100", "--snapshot-catchup-entries=20"];
@@ -192,6 +193,7 @@ async fn assert_damaged_member_is_replaced(damage: impl Fn(&Path)) {
 
 /// kubeadm starts the first member like this.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn damaged_member_whose_flags_list_no_others_is_replaced() {
     let dir = TempDir::new("replaced-founder");
     let mut servers = Server::start_cluster(dir.path(), 3, &["--wait-for-disk=0s"]);
@@ -211,11 +213,13 @@ async fn damaged_member_whose_flags_list_no_others_is_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn member_with_a_corrupt_wal_is_replaced() {
     assert_damaged_member_is_replaced(|member| corrupt_files(&member.join("wal"))).await;
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn member_that_lost_its_wal_is_replaced() {
     let remove = |member: &Path| {
         let mut segments = files_below(&member.join("wal"));
@@ -228,11 +232,13 @@ async fn member_that_lost_its_wal_is_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn member_with_corrupt_files_is_replaced() {
     assert_damaged_member_is_replaced(corrupt_files).await;
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn corruption_checks_pass_on_identical_members() {
     let dir = TempDir::new("same-history");
     let flags = [
@@ -313,6 +319,7 @@ async fn member_that_removes_itself_returns_the_remaining_members() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn removal_right_after_a_failure_is_rejected_if_it_would_cost_the_quorum() {
     let dir = TempDir::new("removal-after-crash");
     let servers = Server::start_cluster(dir.path(), 3, &[]);

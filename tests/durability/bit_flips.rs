@@ -153,6 +153,7 @@ fn try_flip(saved: &Path, dir: &Path, expected: &[Vec<KeyValue>]) -> (Outcome, S
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn flipped_bits_are_never_served() {
     let flips = scaled(16);
     println!("{flips} flips");
@@ -229,6 +230,7 @@ async fn damage_value(server: &mut Server) {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn damaged_record_of_a_sole_member_blocks_no_other_key() {
     let dir = TempDir::new("damaged-alone");
     let mut server = Server::start(dir.path(), CHECKPOINTS);
@@ -261,6 +263,7 @@ async fn damaged_record_of_a_sole_member_blocks_no_other_key() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn damaged_record_is_repaired_once_the_others_have_a_quorum() {
     let dir = TempDir::new("damaged-needed");
     let mut servers = Server::start_cluster(dir.path(), 3, CHECKPOINTS);

@@ -134,6 +134,7 @@ fn flip_bit(path: &Path, offset: u64) {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn wal_corruption_is_reported_with_the_file_name() {
     let dir = TempDir::new("wal-flip");
     let mut server = Server::start(dir.path(), &[]);
@@ -157,6 +158,7 @@ fn wal_corruption_is_reported_with_the_file_name() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn truncated_segment_is_refused() {
     let dir = TempDir::new("segment-cut");
     let mut server = Server::start(dir.path(), &[]);
@@ -327,6 +329,7 @@ fn put_until(server: &Server, is_accepted: bool) -> Option<Status> {
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn a_full_disk_refuses_writes_and_loses_nothing() {
     let dir = TempDir::new("full");
     let (_disk, filler, mut server) = on_small_disk(dir.path(), 128);
@@ -356,6 +359,7 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn member_without_any_disk_space_waits_at_its_start() {
     let dir = TempDir::new("no-space");
     let (disk, filler, mut server) = on_small_disk(dir.path(), 64);
@@ -378,6 +382,7 @@ fn member_without_any_disk_space_waits_at_its_start() {
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn disk_filled_by_data_has_space_for_a_compaction() {
     let dir = TempDir::new("compaction");
     let (_disk, _, mut server) = on_small_disk(dir.path(), 64);
@@ -415,6 +420,7 @@ fn disk_filled_by_data_has_space_for_a_compaction() {
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn follower_with_a_full_disk_restarts_and_catches_up() {
     let dir = TempDir::new("full-follower");
     let (_disk, filler, mut small) = on_small_disk(dir.path(), 200);
@@ -437,6 +443,7 @@ fn follower_with_a_full_disk_restarts_and_catches_up() {
 
 /// The WAL directory is a mount point, so it cannot be renamed.
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn member_with_a_corrupt_separate_wal_dir_is_replaced_once() {
     let dir = TempDir::new("log-elsewhere");
     let log = dir.path().join("log");
@@ -476,6 +483,7 @@ fn corrupt_member_is_not_replaced_if_the_quorum_needs_it() {
 }
 
 #[test]
+#[ignore = "full set: needs user namespaces"]
 fn read_only_data_directory_is_reported() {
     let dir = TempDir::new("read-only");
     let small = dir.path().join("small");

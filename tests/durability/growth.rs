@@ -88,6 +88,7 @@ async fn step(server: &Server, keys: usize, writes: usize) {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn overwrites_do_not_grow_memory_or_disk() {
     let (writes, keys) = (scaled(200_000) as usize, scaled(2000) as usize);
     let dir = TempDir::new("growth");

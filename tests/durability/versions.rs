@@ -44,6 +44,7 @@ fn replay_fixtures(prepare: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn data_directory_of_each_version_opens_with_its_contents() {
     for log in replay_fixtures("true") {
         // Without the checkpoint, the answers would be the same.
@@ -53,6 +54,7 @@ fn data_directory_of_each_version_opens_with_its_contents() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn snapshot_of_each_version_restores_its_contents() {
     replay_fixtures("rm -r data && kv utl snapshot restore snapshot.db --data-dir=data");
 }

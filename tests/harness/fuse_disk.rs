@@ -597,6 +597,7 @@ impl Filesystem for Disk {
 }
 
 #[test]
+#[ignore = "full set: needs FUSE"]
 fn power_cut_loses_only_unsynced_data() {
     let dir = crate::harness::TempDir::new("lossy");
     let disk = LossyDisk::mount(&dir.path().join("disk"));

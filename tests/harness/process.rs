@@ -50,8 +50,9 @@ impl Drop for Process {
 
 /// Sends a process a signal, such as `-STOP`.
 pub fn signal(signal: &str, pid: impl Display) {
-    let sent = Command::new("kill")
-        .args([signal, &pid.to_string()])
+    // The shell has this command built in. A small container lacks the program.
+    let sent = Command::new("sh")
+        .args(["-c", &format!("kill {signal} {pid}")])
         .status();
     assert!(sent.expect("kill runs").success(), "no process {pid}");
 }

@@ -390,6 +390,7 @@ async fn fuzz(mut servers: Vec<Server>) {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn one_member_survives_mutated_requests() {
     let dir = TempDir::new("mutants-one");
     let server = Server::start(dir.path(), &FLAGS);
@@ -397,6 +398,7 @@ async fn one_member_survives_mutated_requests() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn three_members_survive_mutated_requests() {
     let dir = TempDir::new("mutants-three");
     let servers = Server::start_cluster(dir.path(), 3, &FLAGS);

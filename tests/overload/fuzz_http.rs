@@ -226,6 +226,7 @@ fn mutated_requests_do_not_affect_other_clients() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn mutated_config_files_are_accepted_or_rejected_with_a_reason() {
     let dir = TempDir::new("scrambled-settings");
     let path = dir.path().join("kv.yaml");
@@ -254,6 +255,7 @@ fn mutated_config_files_are_accepted_or_rejected_with_a_reason() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn slow_clients_block_no_writes_and_use_bounded_memory() {
     const CLIENTS: usize = 40;
     let member = Container::start("scrambled-slow", 512, &["--value-cache-bytes=1000000"]);

@@ -63,6 +63,7 @@ fn cpu_times(server: &Server, prefix: &str) -> Vec<u64> {
 
 /// The cluster starts with one member and grows.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn large_deletion_causes_no_election() {
     let keys = scaled(60_000);
     let dir = TempDir::new("deletion");
@@ -98,6 +99,7 @@ async fn large_deletion_causes_no_election() {
 
 /// Each member compares two million values in one step. `SCALE=15` makes that 30 million.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn very_expensive_transaction_causes_no_election() {
     let keys = scaled(20_000);
     let dir = TempDir::new("expensive");
@@ -179,6 +181,7 @@ async fn assert_hang_is_reported(server: &Server) {
 }
 
 #[tokio::test]
+#[ignore = "full set: needs FUSE"]
 async fn single_member_with_a_hanging_disk_serves_reads_reports_it_and_obeys_sigterm() {
     let dir = TempDir::new("hang");
     let mut server = Server::prepare(dir.path(), &[]);
@@ -233,6 +236,7 @@ async fn member_obeys_sigterm_if_a_read_hangs_during_startup() {
 }
 
 #[tokio::test]
+#[ignore = "full set: needs FUSE"]
 async fn removed_member_with_a_hanging_disk_exits_without_a_signal() {
     let dir = TempDir::new("hang");
     let flags = ["--strict-reconfig-check=false"];
@@ -261,6 +265,7 @@ async fn removed_member_with_a_hanging_disk_exits_without_a_signal() {
 }
 
 #[tokio::test]
+#[ignore = "full set: needs FUSE"]
 async fn follower_with_a_hanging_disk_serves_reads_and_recovers() {
     let dir = TempDir::new("hang");
     let prepare = |number| Server::prepare_member(dir.path(), number, &[]);

@@ -108,6 +108,7 @@ fn cpu_ticks(server: &Server) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn the_cost_of_a_put_does_not_grow_with_the_keys_of_its_lease() {
     let dir = TempDir::new("large-lease-puts");
     let server = Server::start(dir.path(), &["--bcrypt-cost=4", LONG_REQUESTS]);
@@ -168,6 +169,7 @@ async fn all_keys_of_a_large_lease_are_listed_and_deleted() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn lists_and_snapshots_contain_all_of_many_leases() {
     let dir = TempDir::new("many-leases");
     let server = Server::start(dir.path(), &[LONG_REQUESTS]);
@@ -212,6 +214,7 @@ async fn lists_and_snapshots_contain_all_of_many_leases() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn four_hundred_users_log_in_through_one_address_after_a_restart() {
     let dir = TempDir::new("many-logins");
     let mut server = Server::start(dir.path(), &["--bcrypt-cost=6", LONG_REQUESTS]);

@@ -402,6 +402,7 @@ fn txn_nesting_is_limited_to_what_the_log_can_decode() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn expensive_txn_comparisons_do_not_starve_a_put() {
     const CALLS: u32 = 200;
     let dir = TempDir::new("hostile-compared");
@@ -1040,6 +1041,7 @@ fn idle_stream_frees_the_buffer_of_its_largest_message() {
 
 /// A waiting lock call keeps only the name, not the rest of its request.
 #[test]
+#[ignore = "full set: slow"]
 fn waiting_lock_calls_do_not_hold_the_request_budget() {
     // Together, the requests exceed the memory budget for waiting requests.
     const CALLS: u32 = 540;
@@ -1073,6 +1075,7 @@ fn waiting_lock_calls_do_not_hold_the_request_budget() {
 /// Opens more endless calls than the member allows on one connection, including renewals and watches with many
 /// different tokens.
 #[test]
+#[ignore = "full set: slow"]
 fn long_lived_calls_through_a_proxy_do_not_block_other_clients() {
     const CALLS: u32 = 600;
     let dir = TempDir::new("hostile-waiting");
@@ -1118,6 +1121,7 @@ fn long_lived_calls_through_a_proxy_do_not_block_other_clients() {
 
 /// Requests more data than fits into the window of the proxy's connection to the member, and reads none of it.
 #[test]
+#[ignore = "full set: slow"]
 fn unread_proxy_responses_do_not_block_other_clients() {
     const CALLS: u32 = 10_000;
     let (dir, limit) = (TempDir::new("hostile-proxy"), limit_flag(1024));

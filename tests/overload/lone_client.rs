@@ -86,6 +86,7 @@ async fn watch_keys(server: &Server, keys: usize) -> Streaming<WatchResponse> {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn list_of_150_mb_is_served_in_1_gib() {
     let member = Container::start("lone-list", 1024, &[]);
     fill(&member.server, 1500, |n| put_random(&key(n), 100_000)).await;
@@ -96,6 +97,7 @@ async fn list_of_150_mb_is_served_in_1_gib() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn list_that_can_never_fit_gets_an_error_that_names_the_flag() {
     let member = Container::start("lone-too-large", 320, &[]);
     fill(&member.server, 260, |n| put_random(&key(n), 1_000_000)).await;
@@ -113,6 +115,7 @@ async fn list_that_can_never_fit_gets_an_error_that_names_the_flag() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn two_hundred_puts_of_250_kb_at_once_are_served_in_512_mib() {
     let member = Container::start("lone-puts", 512, &["--unsafe-no-fsync=false"]);
     let kv = member.kv();
@@ -124,6 +127,7 @@ async fn two_hundred_puts_of_250_kb_at_once_are_served_in_512_mib() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn twenty_five_thousand_watches_are_served_in_512_mib() {
     let member = Container::start("lone-watches", 512, &[]);
     let mut responses = watch_keys(&member.server, 25_000).await;
@@ -134,6 +138,7 @@ async fn twenty_five_thousand_watches_are_served_in_512_mib() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn lease_with_150_000_keys_is_filled_and_revoked_in_512_mib() {
     let member = Container::start("lone-lease", 512, &[]);
     grant(&member.server, LEASE).await;
@@ -147,6 +152,7 @@ async fn lease_with_150_000_keys_is_filled_and_revoked_in_512_mib() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn twenty_thousand_keys_of_4000_bytes_are_stored_and_deleted_in_1_gib() {
     let member = Container::start("lone-long-keys", 1024, &[]);
     let long = |number| put(&key(number).repeat(500), 0, false);
@@ -191,6 +197,7 @@ async fn transaction_compares_1001_values() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn transaction_checks_that_a_prefix_of_120_000_keys_is_not_empty() {
     put_if_all_are_greater(120_000, CompareTarget::Version, TargetUnion::Version(0)).await;
 }
@@ -214,6 +221,7 @@ async fn transaction_keeps_22_values_of_1_mib_in_512_mib() {
 /// On a disk with 20 ms per sync, etcd commits about 30 such transactions with each sync. The disk of this test is ten
 /// times slower, so that the syncs remain the bottleneck on a busy machine.
 #[tokio::test]
+#[ignore = "full set: needs FUSE"]
 async fn concurrent_transactions_that_keep_values_share_their_syncs() {
     const CALLERS: usize = 200;
     let dir = TempDir::new("lone-syncs");
@@ -237,6 +245,7 @@ async fn concurrent_transactions_that_keep_values_share_their_syncs() {
 
 /// With a small flow-control window, the member waits for the window. With a large one, it waits for the socket.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn backup_and_range_stream_continue_after_a_pause_of_70_s() {
     const KEYS: usize = 300;
     const VALUE_BYTES: usize = 100_000;
@@ -272,6 +281,7 @@ async fn backup_and_range_stream_continue_after_a_pause_of_70_s() {
 
 /// Each renewal has an HTTP/2 frame of its own, as with etcd's client. The HTTP/2 library limits unread small frames.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn fifty_thousand_renewals_at_once_are_answered() {
     const RENEWALS: usize = 50_000;
     let member = Container::start("lone-renewals", 512, &[]);
@@ -305,6 +315,7 @@ async fn fifty_thousand_renewals_at_once_are_answered() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn two_hundred_connections_of_one_address_survive_a_large_deletion() {
     const KEYS: usize = 100_000;
     let member = Container::start("lone-deletion", 320, &[]);

@@ -193,6 +193,7 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const NO_CACHE: &str = "--value-cache-bytes=0";
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn member_in_1_gib_serves_others_while_300_connections_leave_30_mb_each_unread() {
     let flags = ["--value-cache-bytes=268435456"];
     let member = Limited::fill(Container::start("memory-socket", 1024, &flags), 300, 300).await;
@@ -206,11 +207,13 @@ async fn member_in_1_gib_serves_others_while_300_connections_leave_30_mb_each_un
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn ranges_from_disk_with_a_window_of_zero_stay_within_the_container() {
     unread("memory-window", &[NO_CACHE], &call(0, RANGE, &everything())).await;
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn unread_sorted_transactions_stay_within_the_container() {
     let sorted = RangeRequest {
         sort_target: 4,
@@ -227,12 +230,14 @@ async fn unread_sorted_transactions_stay_within_the_container() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn unread_range_streams_stay_within_the_container() {
     let call = call(1 << 20, "/etcdserverpb.KV/RangeStream", &everything());
     unread("memory-stream", &[NO_CACHE], &call).await;
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn unread_json_stays_within_the_container() {
     let body = r#"{"key":"aw==","range_end":"bA=="}"#;
     let length = body.len();
@@ -256,6 +261,7 @@ async fn unread_history_stays_within_the_container() {
 
 /// Each connection stays within the bytes that are always granted, so only their number exhausts the memory.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn thousands_of_connections_stay_within_the_container_and_remove_no_history() {
     kv_net::raise_file_limit();
     let mut member = Limited::start("memory-connections", &["--keep-history=1h"]).await;
@@ -353,6 +359,7 @@ async fn an_event_is_charged_until_the_client_has_read_it() {
 
 /// The test uses long keys to reach the memory limit quickly: they fill the index, which is not charged to the budget.
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn a_member_at_its_limit_rejects_puts_and_accepts_deletions() {
     let dir = TempDir::new("memory-full");
     let flags = ["--memory-limit=160MiB", "--unsafe-no-fsync", LONG_REQUESTS];
@@ -410,6 +417,7 @@ fn many_keys(number: usize) -> TxnRequest {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn a_deletion_that_exceeds_the_memory_limit_is_rejected() {
     let dir = TempDir::new("memory-deletion");
     let flags = ["--memory-limit=128MiB", "--unsafe-no-fsync", LONG_REQUESTS];
@@ -440,6 +448,7 @@ async fn a_deletion_that_exceeds_the_memory_limit_is_rejected() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn proxy_with_a_namespace_drops_a_response_that_exceeds_its_memory() {
     let dir = TempDir::new("memory-namespace");
     let server = Server::start(dir.path(), &[LONG_REQUESTS, "--unsafe-no-fsync"]);

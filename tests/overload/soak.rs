@@ -46,6 +46,7 @@ fn load(servers: &[Server], writes: u64) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn members_survive_sustained_load_and_pauses() {
     let seconds = scaled(SECONDS);
     let round = scaled(WRITES_PER_SHORT_ROUND).min(WRITES_PER_ROUND);

@@ -21,6 +21,7 @@ fn crates(selection: &str) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn tests_of_one_crate_compile_no_dependency_again() {
     let all = crates("--workspace");
     let entries = fs::read_dir("src").expect("the sources").flatten();

@@ -27,6 +27,7 @@ fn committed_completions_and_man_pages_are_current() {
 }
 
 #[test]
+#[ignore = "full set: needs other programs"]
 fn man_pages_cause_no_groff_warnings() {
     for name in NAMES {
         let mut groff = Command::new("groff")
@@ -55,6 +56,7 @@ fn examples(name: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn the_examples_of_the_man_pages_work() {
     let dir = TempDir::new("examples");
     let server = Server::start(dir.path(), &[]);

@@ -425,11 +425,13 @@ fn seeded() -> Rng {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn real_cluster_is_linearizable_under_faults() {
     run_with_faults(Route::Direct);
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn cluster_behind_proxies_is_linearizable_under_faults() {
     run_with_faults(Route::Proxy);
 }
@@ -452,6 +454,7 @@ fn run_with_faults(route: Route) {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn cluster_is_linearizable_while_members_are_replaced() {
     let mut world = World::new(seeded(), Route::Direct);
     for _ in 0..scaled(REPLACED) {

@@ -396,6 +396,7 @@ fn any_request(rng: &mut Rng, value: u64) -> Request {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn random_correct_history_is_linearizable_until_a_response_is_changed() {
     for seed in 0..40 {
         let mut rng = Rng::with_seed(seed);

@@ -69,6 +69,7 @@ pub fn each(numbers: std::ops::Range<u64>, work: impl Fn(u64) + Sync) {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn clusters_are_linearizable_and_recover_under_faults() {
     let seeds = seeds(1..SEEDS + 1);
     let failed = Mutex::new(Vec::new());
@@ -87,6 +88,7 @@ fn clusters_are_linearizable_and_recover_under_faults() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
 fn same_seed_gives_the_same_trace() {
     let traces = [7, 7].map(|seed| trace(&run(seed, &[])));
     assert!(traces[0].is_some());

@@ -415,6 +415,7 @@ fn sigkill_loses_no_acknowledged_write() {
 }
 
 #[test]
+#[ignore = "full set: needs FUSE"]
 fn power_cut_loses_no_acknowledged_write() {
     let dir = TempDir::new("power");
     let disk = LossyDisk::mount(&dir.path().join("disk"));

@@ -153,6 +153,7 @@ fn run(disk: &LossyDisk, log: &Path, changes: u64) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "full set: needs FUSE"]
 fn power_cut_at_any_step_leaves_a_whole_generation() {
     let dir = TempDir::new("steps");
     let disk = LossyDisk::mount(&dir.path().join("disk"));

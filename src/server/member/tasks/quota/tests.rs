@@ -251,7 +251,7 @@ impl Cluster {
 /// The load is half a quota in five minutes.
 #[tokio::test]
 async fn overwrites_never_fill_the_quota_and_a_watcher_misses_none() {
-    let quotas = kv_runtime::testing::seed::scaled(2);
+    let quotas = kv_runtime::testing::seed::scaled(2) as usize;
     let mut cluster = Cluster::start(&[QUOTA; 3]).await;
     let member = cluster.members[1].0.member.clone();
     let (watches, responses) = member.hub.open(None, Arc::default()).await.expect("a hub");
