@@ -1,0 +1,57 @@
+# This workflow has passed actionlint, but has not run on GitHub yet.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "0 3 * * 1"
+
+permissions:
+  contents: read
+
+env:
+  RUSTUP_TOOLCHAIN: 1.95.0
+
+jobs:
+  ci:
+    if: github.event_name != 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-go@v6
+        with: {go-version: "1.26", cache: false}
+      - uses: actions/setup-python@v6
+        with: {python-version: "3.11"}
+      - uses: mamba-org/setup-micromamba@v2
+        with: {micromamba-version: 2.9.0-0}
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      # For user namespaces, and for strace on a running member.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0 kernel.yama.ptrace_scope=0
+      - run: .ci/run
+
+  long:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        suite: [sim injected-bugs, chaos join, crash bit-flips growth quota, soak memory, fuzz, archive, threads]
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-go@v6
+        with: {go-version: "1.26", cache: false}
+      - uses: mamba-org/setup-micromamba@v2
+        with: {micromamba-version: 2.9.0-0}
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: make test-long SUITE="${{ matrix.suite }}"
+
+  advisories:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo install --locked cargo-deny@0.20.2 && cargo deny check advisories
