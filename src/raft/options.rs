@@ -86,7 +86,8 @@ pub struct Rules {
     pub max_learners: usize,
     /// How long a member must be silent before a joiner with its name replaces it from another address.
     pub replace_after: Duration,
-    /// True if the peer port accepts only trusted certificates.
+    /// True if the peer port accepts only members: by the cluster key, or by the names that the operator has pinned. A
+    /// trusted CA is not enough, because it may also sign for clients.
     pub verifies_peers: bool,
     /// True if a client port accepts only trusted certificates.
     pub verifies_clients: bool,

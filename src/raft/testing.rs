@@ -148,3 +148,16 @@ impl Catalog for HeldCatalog {
         self.0.write(record)
     }
 }
+
+impl crate::Node {
+    /// Serves a connection that is addressed to this member.
+    pub async fn serve(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
+        self.serve_peer(from, true, wire, Box::new(|_, _| {})).await
+    }
+
+    /// Serves a connection that is addressed to any member.
+    pub async fn answer_all(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
+        self.serve_peer(from, false, wire, Box::new(|_, _| {}))
+            .await
+    }
+}

@@ -243,11 +243,10 @@ impl LoadedServer {
             ),
         };
         let until = pair.until();
-        let requires_cert = options.client_cert_auth || !options.trusted_ca.is_empty();
         let builder = ServerConfig::builder_with_details(provider.clone(), clock.clone())
             .with_protocol_versions(versions)
             .map_err(|error| error.to_string())?;
-        let builder = if requires_cert {
+        let builder = if options.requires_certificate() {
             let mut rules = options.rules();
             if !options.crl.is_empty() {
                 rules.revoked = Some(Revoked::read(&options.crl)?);

@@ -117,6 +117,17 @@ impl Options {
         self.cert_source().is_empty() && self.key.is_empty()
     }
 
+    /// True if a listener accepts only clients with a trusted certificate.
+    pub fn requires_certificate(&self) -> bool {
+        self.client_cert_auth || !self.trusted_ca.is_empty()
+    }
+
+    /// True if a peer listener requires a certificate of the cluster key, or one with a pinned name.
+    pub fn admits_only_members(&self) -> bool {
+        let is_pinned = !self.allowed_cns.is_empty() || !self.allowed_hosts.is_empty();
+        self.requires_certificate() && (is_pinned || self.cluster_key.is_some())
+    }
+
     /// The file from which the server certificate is read or issued.
     pub fn cert_source(&self) -> &str {
         let issuance = self.cluster_key.as_ref();

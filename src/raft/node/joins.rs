@@ -14,6 +14,7 @@ use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{Join, Joined, MemberChange};
 use kv_base::text::format_duration;
 use kv_state::cluster::Cluster;
+use kv_state::v2::store::auth_path;
 use tracing::{info, warn};
 
 use super::Node;
@@ -60,8 +61,13 @@ impl Node {
             let mut urls = join.peer_urls.iter();
             urls.all(|url| former.peer_ur_ls.contains(url))
         });
-        if !is_known_address {
-            self.check_peer_port()?;
+        if !is_known_address && self.distrusts_peers() {
+            return Err(Obstacle::Rejected(format!(
+                "the peer port cannot tell a member from a client, so anyone could copy the data with --join. First run \
+                 \"kv member add {} --peer-urls={}\", or give the members a cluster key or --peer-cert-allowed-cn",
+                join.name,
+                join.peer_urls.join(",")
+            )));
         }
         reached?;
         if let Some(former) = former.filter(|_| !is_known_address) {
@@ -153,16 +159,35 @@ impl Node {
         }
     }
 
-    /// Fails if a join would bypass the credentials that clients need.
-    fn check_peer_port(&self) -> Result<(), Obstacle> {
-        let rules = self.rules();
-        if rules.verifies_peers || !rules.verifies_clients && !self.machine().auth.is_enabled() {
+    /// Returns true if clients need credentials, and a client could also pass the checks of the peer port.
+    fn distrusts_peers(&self) -> bool {
+        let (rules, machine) = (self.rules(), self.machine());
+        let has_v2_users = machine.v2.read(&auth_path("enabled")) == Some("true");
+        !rules.verifies_peers
+            && (rules.verifies_clients || machine.auth.is_enabled() || has_v2_users)
+    }
+
+    /// Fails if a request of a member without data would take a vote, and its sender may be a client. The sender must
+    /// then answer at the address of that member.
+    pub(super) async fn check_sender(&self, change: &MemberChange) -> Result<(), Error> {
+        let (id, wanted) = match change.change {
+            Some(Change::Replace(id)) if self.cluster().member(id).is_some() => {
+                (id, Some(change.new_id))
+            }
+            Some(Change::Begin(id)) if self.has_vote(id) && !self.has_run(id) => (id, None),
+            _ => return Ok(()),
+        };
+        if !self.distrusts_peers() {
             return Ok(());
         }
-        let reason = "clients need credentials, but the peer port verifies no certificates, so anyone could copy the \
-            data with --join; give the members a cluster key or --peer-trusted-ca-file, or first add this one with \
-            \"member add\"";
-        Err(Obstacle::Rejected(reason.into()))
+        match self
+            .links()
+            .member_at_address(id, self.identity().member_id)
+            .await
+        {
+            Ok(there) if wanted.is_none_or(|wanted| wanted == there) => Ok(()),
+            _ => Err(ApiError::Unhealthy.into()),
+        }
     }
 
     fn check_silence(&self, former: &Member) -> Result<(), Obstacle> {

@@ -133,6 +133,10 @@ impl Node {
 
     /// Checks a change, and appends it to the log. Fails unless this member leads.
     pub(crate) async fn lead_change(&self, change: &MemberChange) -> Result<LogId, Error> {
+        if !self.is_leader() {
+            return Err(LATER.into());
+        }
+        self.check_sender(change).await?;
         let _one_at_a_time = self.changing().acquire().await.expect("never closed");
         loop {
             if !self.is_leader() {
@@ -347,6 +351,11 @@ impl Node {
             .as_ref()?
             .get(&id)?
             .map(|last| last.index())
+    }
+
+    /// Returns true if the member has served clients, or has responded to this process.
+    pub(super) fn has_run(&self, id: u64) -> bool {
+        self.cluster().has_started(id) || self.has_responded(id)
     }
 
     /// Returns true if the member has ever responded to a ping from this process, or accepted an entry from it.

@@ -53,6 +53,7 @@ use self::purger::Purger;
 use self::ranges::Limits;
 pub use self::ranges::response_memory;
 use self::reads::LastQuorum;
+pub use self::serve::LogJoin;
 pub use self::stalls::Stall;
 pub use self::store::Store;
 pub use self::view::Status;

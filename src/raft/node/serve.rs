@@ -10,6 +10,8 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use kv_api::error::{ApiError, Error};
+use kv_api::kvpb::joined::Obstacle;
+use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{
     Append, Forward, Forwarded, Greeting, Introduction, LogEntry, PeerRequest, PeerResponse, Pong,
     Proposal, Refusal, RequestVote, SnapshotPart, TransferReply,
@@ -45,12 +47,16 @@ const MAX_PENDING_REQUESTS: usize = 256;
 /// Beyond this number, they are rejected. A member sends half as many, and more only for cancelled calls.
 const MAX_CLIENT_REQUESTS: usize = 4096;
 
+/// Writes a join to the administrative log. It gets a description of the joiner, and the reason if that was rejected.
+pub type LogJoin = Box<dyn Fn(&str, Result<(), &str>) + Send + Sync>;
+
 /// One connection from another member.
 struct Connection {
     node: Node,
     from: u64,
     /// False if the sender may take this member for another one.
     is_addressed: bool,
+    log_join: LogJoin,
     /// What the sender knows about this member, from the first request of the connection. A sender without a log omits
     /// it.
     introduction: OnceLock<Introduction>,
@@ -62,42 +68,44 @@ struct Connection {
 
 impl Node {
     /// Serves the requests of member `from` until the connection ends.
-    pub async fn serve(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
-        self.peers().connected(from);
-        let served = self.answer_boxed(from, wire, true).await;
-        if self.peers().disconnected(from) {
-            self.peers().changed.notify_one();
-            self.on_disconnect(from);
-        }
-        served
-    }
-
-    /// Like [`Node::serve`], but does not record `from` as connected. Used for connections that only ask which member
-    /// runs here. Their sender may belong to an earlier cluster, so they do not show that member `from` is alive.
-    pub async fn answer_all(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
-        self.answer_boxed(from, wire, false).await
-    }
-
-    /// Without the box, each crate that serves peers would compile the peer protocol again.
-    fn answer_boxed(
+    ///
+    /// A connection that is not addressed to this member only asks which member runs here. Its sender may belong to an
+    /// earlier cluster, so it does not show that member `from` is alive.
+    pub fn serve_peer(
         &self,
         from: u64,
-        wire: Box<dyn Wire>,
         is_addressed: bool,
+        wire: Box<dyn Wire>,
+        log_join: LogJoin,
     ) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(self.answer_requests(from, wire, is_addressed))
+        // Without the box, each crate that serves peers would compile the peer protocol again.
+        Box::pin(async move {
+            if is_addressed {
+                self.peers().connected(from);
+            }
+            let served = self
+                .answer_requests(from, is_addressed, wire, log_join)
+                .await;
+            if is_addressed && self.peers().disconnected(from) {
+                self.peers().changed.notify_one();
+                self.on_disconnect(from);
+            }
+            served
+        })
     }
 
     async fn answer_requests(
         &self,
         from: u64,
-        wire: Box<dyn Wire>,
         is_addressed: bool,
+        wire: Box<dyn Wire>,
+        log_join: LogJoin,
     ) -> io::Result<()> {
         let connection = Arc::new(Connection {
             node: self.clone(),
             from,
             is_addressed,
+            log_join,
             introduction: OnceLock::new(),
             snapshot: Mutex::default(),
             clients: Semaphore::new(MAX_CLIENT_REQUESTS),
@@ -346,13 +354,27 @@ impl Connection {
             }
             Ask::Snapshot(part) => self.snapshot(part).await?,
             Ask::Change(change) => {
+                let kind = change.change.clone();
                 let changed = self.on_main(async move |node| node.lead_change(&change).await);
-                Answer::Changed(changed.await?)
+                let changed = changed.await?;
+                if let Some(Change::Begin(id) | Change::Replace(id)) = kind {
+                    (self.log_join)(&format!("{id:x}"), Ok(()));
+                }
+                Answer::Changed(changed)
             }
             Ask::Join(join) => {
-                let id = self.from;
+                let (id, joiner) = (
+                    self.from,
+                    format!("{} {}", join.name, join.peer_urls.join(",")),
+                );
                 let joined = self.on_main(async move |node| node.lead_join(id, &join).await);
-                Answer::Joined(joined.await?)
+                let joined = joined.await?;
+                match &joined.obstacle {
+                    None => (self.log_join)(&joiner, Ok(())),
+                    Some(Obstacle::Rejected(reason)) => (self.log_join)(&joiner, Err(reason)),
+                    Some(Obstacle::Wait(_)) => {}
+                }
+                Answer::Joined(joined)
             }
             Ask::Hello(_) => Answer::Greeting(node.greet(self.from)),
             Ask::Renew(request) => {

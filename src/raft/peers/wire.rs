@@ -47,7 +47,7 @@ pub trait Connect: Send + Sync + 'static {
     /// Sets the peer URLs of a member for future connections.
     fn learn(&self, id: u64, peer_urls: &[String]);
 
-    /// Opens a connection to another member, where `Node::serve` handles it, or `Node::answer_all` for [`Lane::Hello`].
+    /// Opens a connection to another member, where `Node::serve_peer` handles it.
     /// Fails with `PermissionDenied` if a member of another cluster runs there.
     fn open(
         &self,

@@ -505,7 +505,7 @@ impl Newcomer {
         match former.request_admission(self.own, replace).await {
             Verdict::Open(reason) => Verdict::Open(format!(
                 "member {id:x} has run before and cannot be replaced yet: {reason}. The other members must have a \
-                 quorum, and the old process must be down"
+                 quorum and reach this process, and the old process must be down"
             )),
             verdict => verdict,
         }

@@ -583,7 +583,7 @@ discovery-config: {client: {max-request-bytes: 5}}
         let mut typed = read(include_str!("../../../packaging/kv.yaml")).expect("a good file");
         crate::config::use_default_host(&mut typed, None);
         let config = Config::check(&typed).expect("a good configuration");
-        assert_eq!(config.name, "kv-1");
+        assert_eq!(config.name, "192.0.2.11");
         assert!(config.bootstrap_members(&|_| None).is_ok());
     }
 

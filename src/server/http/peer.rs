@@ -14,7 +14,7 @@ use kv_base::Fault;
 use kv_etcd_files::messages;
 use kv_net::rpc::Method;
 use kv_net::{Remote, RequestBody, Url};
-use kv_raft::{Identity, KnownMember, Wire};
+use kv_raft::{Identity, KnownMember, LogJoin, Wire};
 use kv_runtime::task::Tracker;
 use kv_runtime::threads::run_on;
 use prost::Message;
@@ -52,7 +52,7 @@ pub(crate) async fn serve(
 async fn route(
     member: &Member,
     request: Request<RequestBody>,
-    remote: &Remote,
+    remote: &Arc<Remote>,
     path: &str,
 ) -> Response<Body> {
     let allowed = match path {
@@ -80,7 +80,12 @@ async fn route(
             if let Some(sender) = sender(&request) {
                 stop_if_founded_again(member, sender).await;
             }
-            accept_peer(&member.admin, &member.peer_connections, request)
+            accept_peer(
+                &member.admin,
+                &member.peer_connections,
+                request,
+                remote.clone(),
+            )
         }
         _ => {
             promote(
@@ -213,6 +218,7 @@ fn accept_peer(
     admin: &Arc<Admin>,
     peer_connections: &Tracker,
     request: Request<RequestBody>,
+    remote: Arc<Remote>,
 ) -> Response<Body> {
     let own = admin.identity();
     if read_id(&request, CLUSTER_ID) != Some(own.cluster_id)
@@ -223,13 +229,14 @@ fn accept_peer(
     let is_recipient = read_id(&request, TO) == Some(own.member_id);
     let is_removed = |from| admin.cluster().is_removed(from);
     let here = admin.clone();
-    let serve = async move |from, wire| {
-        if is_recipient {
-            here.serve(from, wire).await
-        } else {
-            here.answer_all(from, wire).await
+    let log_join: LogJoin = Box::new(move |joiner, result| {
+        let entry = Entry::new(&remote, "", "MemberJoin", joiner);
+        match result {
+            Ok(()) => entry.finish("ok"),
+            Err(reason) => entry.deny(reason),
         }
-    };
+    });
+    let serve = async move |from, wire| here.serve_peer(from, is_recipient, wire, log_join).await;
     wire(own, request, peer_connections, is_removed, serve)
 }
 
@@ -456,8 +463,15 @@ mod tests {
             change(Change::Remove(MemberRemoveRequest { id: 77 }), 0).await;
 
             let there = Admin::new(node.clone(), tokio::sync::watch::channel(0).1);
-            let url =
-                listen(move |request| accept_peer(&there, &Tracker::default(), request)).await;
+            let url = listen(move |request| {
+                accept_peer(
+                    &there,
+                    &Tracker::default(),
+                    request,
+                    Remote::new("@".into()),
+                )
+            })
+            .await;
             let dialer = PeerDialer::default();
             dialer.learn(3, &[url]);
             for (id, is_reached) in [(77, true), (78, false)] {

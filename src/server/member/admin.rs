@@ -12,7 +12,7 @@ use kv_base::release::VERSION;
 use kv_base::tables::Table;
 use kv_base::{Fault, disk_space, metrics, tables, text};
 use kv_net::flow::{Account, Workers};
-use kv_raft::{Identity, Node, Peers, Stall, Status, Timing, Wire};
+use kv_raft::{Identity, LogJoin, Node, Peers, Stall, Status, Timing, Wire};
 use kv_runtime::clock::Clock;
 use kv_runtime::threads::Threads;
 use kv_state::cluster::Cluster;
@@ -75,8 +75,7 @@ impl Admin {
         fn progress() -> Vec<(u64, u64)>;
         fn appends() -> (u64, u64);
 
-        fn serve(from: u64, wire: Box<dyn Wire>) -> impl Future<Output = io::Result<()>>;
-        fn answer_all(from: u64, wire: Box<dyn Wire>) -> impl Future<Output = io::Result<()>>;
+        fn serve_peer(from: u64, is_addressed: bool, wire: Box<dyn Wire>, log_join: LogJoin) -> impl Future<Output = io::Result<()>>;
         fn renew_here(renewal: &Renewal) -> impl Future<Output = Result<LeaseKeepAliveResponse, Error>>;
         fn record_foreign(id: u64);
         fn has_founded_without(from: u64) -> bool;

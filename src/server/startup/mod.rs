@@ -22,7 +22,6 @@ use kv_base::Fault;
 use kv_base::release::VERSION;
 use kv_net::dns::resolve;
 use kv_net::flow::BUDGET;
-use kv_net::tls::Acceptor;
 use kv_net::{Bound, Settings, Url};
 use kv_raft::repair::{Joining, Receive};
 use kv_raft::{Connect, Fatal, Node};
@@ -420,18 +419,18 @@ async fn start_member(
         std::process::exit(1);
     });
     let mut options = raft_options(config, initial);
-    options.rules.verifies_clients = verifies(tls.client.as_deref());
-    options.rules.verifies_peers =
-        verifies(tls.peer.as_deref()) && config.listen_peer.iter().all(Url::is_secure);
+    options.rules.verifies_clients = tls
+        .client
+        .as_ref()
+        .is_some_and(|port| port.options().requires_certificate());
+    options.rules.verifies_peers = tls
+        .peer
+        .as_ref()
+        .is_some_and(|port| port.options().admits_only_members())
+        && config.listen_peer.iter().all(Url::is_secure);
     repair::wait_for_space(config).await;
     let started = kv_raft::repair::start(options, environment).await;
     started.inspect_err(repair::restart_after)
-}
-
-/// Returns true if a port with this acceptor requires a trusted certificate.
-fn verifies(acceptor: Option<&Acceptor>) -> bool {
-    let options = acceptor.map(Acceptor::options);
-    options.is_some_and(|options| options.client_cert_auth || !options.trusted_ca.is_empty())
 }
 
 /// Waits for a signal, or until the cluster has removed this member.
