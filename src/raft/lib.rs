@@ -12,12 +12,14 @@
 //! | [`tail`] | follows the applied changes, for watchers |
 //! | [`peers`] | connections to the other members, and what is known about them |
 //! | [`role`] | the leader, as this member knows it |
-//! | [`start`] | how a member founds or joins a cluster, or opens its data |
-//! | [`repair`] | replaces a member whose data is damaged |
+//! | [`admission`] | decides whether a member founds a cluster, joins it, waits, is replaced or stops |
+//! | [`start`] | opens, restores or imports the files of a member |
+//! | [`repair`] | notes damaged data, and moves it away |
 //! | [`options`] [`config`] | the options of a member, and the settings of openraft that follow from them |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
+pub mod admission;
 mod config;
 mod fatal;
 mod identity;
@@ -48,7 +50,6 @@ pub use peers::wire::{Connect, Lane, Wire};
 pub use start::data_dir::{is_blank, member_dirs, remove_unfinished};
 pub use start::imported::Imported;
 pub use start::initial::{Initial, InitialCluster, InitialState};
-pub use start::newcomer::{KnownMember, Newcomer};
 pub use start::restore::Restore;
 pub use start::stopped::Stopped;
 pub use state::hashes::diverged_members;

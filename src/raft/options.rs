@@ -91,6 +91,8 @@ pub struct Rules {
     pub verifies_peers: bool,
     /// True if a client port accepts only trusted certificates.
     pub verifies_clients: bool,
+    /// True if the flags would make this member found a cluster by itself after a loss of its disk.
+    pub founds_alone: bool,
 }
 
 impl Default for Rules {
@@ -101,6 +103,7 @@ impl Default for Rules {
             replace_after: Duration::from_secs(30),
             verifies_peers: false,
             verifies_clients: false,
+            founds_alone: false,
         }
     }
 }

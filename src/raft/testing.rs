@@ -150,6 +150,15 @@ impl Catalog for HeldCatalog {
 }
 
 impl crate::Node {
+    /// The cluster, as this member describes it to a joiner.
+    pub fn roster(&self) -> crate::admission::Roster {
+        crate::admission::Roster {
+            cluster_id: self.identity().cluster_id,
+            incarnation: self.cluster().incarnation(),
+            members: self.cluster().members().cloned().collect(),
+        }
+    }
+
     /// Serves a connection that is addressed to this member.
     pub async fn serve(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
         self.serve_peer(from, true, wire, Box::new(|_, _| {})).await

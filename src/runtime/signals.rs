@@ -10,8 +10,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 pub enum ShutdownCause {
     Interrupted,
     Terminated,
-    /// The cluster has removed this member. No signal was received.
-    Removed,
+    /// No signal was received: the cluster has removed this member, or `--init` has created the cluster.
+    Done,
 }
 
 impl ShutdownCause {
@@ -20,7 +20,7 @@ impl ShutdownCause {
         match self {
             ShutdownCause::Interrupted => "interrupt",
             ShutdownCause::Terminated => "terminated",
-            ShutdownCause::Removed => "none",
+            ShutdownCause::Done => "none",
         }
     }
 
@@ -28,7 +28,7 @@ impl ShutdownCause {
         match self {
             ShutdownCause::Interrupted => Some(signal_hook::consts::SIGINT),
             ShutdownCause::Terminated => Some(signal_hook::consts::SIGTERM),
-            ShutdownCause::Removed => None,
+            ShutdownCause::Done => None,
         }
     }
 

@@ -11,10 +11,10 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kv_api::etcdserverpb;
 use kv_base::Fault;
-use kv_raft::repair::{Joining, Obstacle, Receive, Repair, Roster};
+use kv_raft::admission::{self, Admission, KnownMember, Mode, Newcomer, PeerPort, Reply};
+use kv_raft::repair::Repair;
 use kv_raft::{
-    Connect, Environment, Fatal, Identity, Initial, InitialState, KnownMember, Lane, Newcomer,
-    Node, Slice, Wire, repair,
+    Connect, Environment, Fatal, Identity, Initial, InitialState, Lane, Node, Slice, Wire, repair,
 };
 use kv_server::testing::embedded;
 use kv_server::testing::embedded::Embedded;
@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::calls::read_kv;
 use super::history::Recorder;
@@ -79,6 +80,8 @@ pub struct Member {
     pub initial: Initial,
     /// The member has `--join`.
     pub joins: bool,
+    /// The member has `--init`.
+    pub inits: bool,
     /// Another member's flags, while this member is wrongly started with them.
     pub borrowed: Option<Initial>,
     /// The member's ID when it last ran.
@@ -135,12 +138,20 @@ impl Member {
             is_corrupted: false,
             initial,
             joins: false,
+            inits: false,
             borrowed: None,
             id: None,
             forgotten: BTreeSet::new(),
             unmounted: None,
             process: Process::default(),
         }
+    }
+
+    /// Replaces `--initial-cluster` with `--join`.
+    pub fn use_join(&mut self) {
+        self.joins = true;
+        self.initial.cluster = kv_raft::InitialCluster::parse("");
+        self.initial.state = InitialState::Existing(None);
     }
 
     fn flags(&self) -> &Initial {
@@ -215,7 +226,13 @@ impl Member {
         let server = Server {
             host: self.host,
             address,
-            joins: self.joins && self.borrowed.is_none(),
+            mode: match initial.state {
+                _ if self.inits => Mode::Init,
+                _ if self.joins && self.borrowed.is_none() => Mode::Join,
+                InitialState::New => Mode::New,
+                InitialState::Existing(_) => Mode::Existing,
+            },
+            arrivals,
             recorder: recorder.clone(),
             process: self.process.clone(),
             running: running.clone(),
@@ -248,7 +265,7 @@ impl Member {
             threads: None,
         };
         self.computer.spawn(async move {
-            let identified = server.identify(&repair, &initial, &environment, &arrivals);
+            let identified = server.identify(&options, &environment);
             match identified.await {
                 Ok(state) => options.initial.state = state,
                 Err(reason) => {
@@ -256,13 +273,15 @@ impl Member {
                     return;
                 }
             }
-            let arrivals = Arc::into_inner(arrivals).expect("the only listener");
+            if server.mode == Mode::Init {
+                let created = admission::initialize(options, environment).await;
+                let reason = created.map_or_else(|fault| fault.to_string(), |_| ASKED.into());
+                server.process.ended.lock().get_or_insert(reason);
+                return;
+            }
             let started = repair::start(options, environment).await;
             let reason = match started {
-                Ok(node) => {
-                    let (inside, arrivals) = (Embedded::start(config, node), arrivals.into_inner());
-                    server.run(inside, arrivals, &repair).await
-                }
+                Ok(node) => server.run(Embedded::start(config, node), &repair).await,
                 Err(fault) => {
                     note(&fault);
                     fault.to_string()
@@ -363,7 +382,8 @@ struct Server {
     host: Host,
     /// The host of the peer URL in the server's flags.
     address: Host,
-    joins: bool,
+    mode: Mode,
+    arrivals: Arrivals,
     recorder: Recorder,
     process: Process,
     running: Running,
@@ -385,21 +405,8 @@ impl Server {
         Ok(others[fastrand::usize(..others.len())].clone())
     }
 
-    /// Asks a random other member for its cluster.
-    fn locate(&self) -> Result<Roster, Obstacle> {
-        let asked = self.other().map_err(Obstacle::Wait)?;
-        let members = Vec::from_iter(asked.cluster().members().cloned());
-        if members.is_empty() {
-            return Err(Obstacle::Wait("the member has applied no entry".into()));
-        }
-        Ok(Roster {
-            cluster_id: asked.identity().cluster_id,
-            members,
-        })
-    }
-
     /// Asks a random other member for what it knows about the member at this address.
-    fn find(&self) -> Result<KnownMember, String> {
+    fn look_up(&self) -> Result<KnownMember, String> {
         let asked = self.other()?;
         asked.query_local(|machine| {
             let is_own = |member: &&etcdserverpb::Member| {
@@ -432,34 +439,18 @@ impl Server {
     /// Determines the initial cluster state, as the real server does.
     async fn identify(
         &self,
-        repair: &Repair,
-        initial: &Initial,
+        options: &kv_raft::Options,
         environment: &Environment,
-        arrivals: &Arc<tokio::sync::Mutex<mpsc::UnboundedReceiver<Arrival>>>,
     ) -> Result<InitialState, String> {
-        let find = || async { self.find() }.boxed();
-        let receive: &Receive<'_> = &move |newcomer, decision| {
-            let arrivals = arrivals.clone();
-            let decided =
-                async move { receive(&newcomer, &mut *arrivals.lock().await, decision).await };
-            decided.boxed()
+        let admission = Admission {
+            mode: self.mode,
+            options,
+            environment,
+            port: self,
+            wait_for_disk: WAIT_FOR_DISK,
+            init_command: "",
         };
-        let (now, connect) = (environment.clock.wall_ms(), &environment.connect);
-        let joining = Joining {
-            connect,
-            find: &find,
-            wait: WAIT_FOR_DISK,
-            receive,
-        };
-        let locate = || async { self.locate() }.boxed();
-        let identified = async {
-            if self.joins {
-                let state = repair.identify_or_join(initial, &locate, &*environment.clock, joining);
-                state.await
-            } else {
-                repair.identify(initial, now, joining).await
-            }
-        };
+        let identified = admission.identify();
         tokio::select! {
             biased;
             () = self.process.stop.cancelled() => Err(ASKED.into()),
@@ -468,12 +459,7 @@ impl Server {
     }
 
     /// Runs the server until it exits, and returns the reason.
-    async fn run(
-        &self,
-        mut inside: Embedded,
-        arrivals: mpsc::UnboundedReceiver<Arrival>,
-        repair: &Repair,
-    ) -> String {
+    async fn run(&self, mut inside: Embedded, repair: &Repair) -> String {
         let node = inside.node().clone();
         let id = node.identity().member_id;
         if self.forgotten.contains(&id) {
@@ -485,7 +471,7 @@ impl Server {
         *self.process.node.lock() = Some(node.clone());
         self.running.lock().insert(self.host, node.clone());
         let (waiting, mut clients) = mpsc::unbounded_channel();
-        tokio::spawn(accept(node.clone(), arrivals, waiting));
+        tokio::spawn(accept(node.clone(), self.arrivals.clone(), waiting));
         tokio::spawn(record_applied(
             self.host,
             node.clone(),
@@ -508,8 +494,7 @@ impl Server {
             biased;
             () = self.process.stop.cancelled() => {}
             () = node.removed() => {
-                let find = || async { self.find() }.boxed();
-                let rejoins = repair.can_rejoin(&node, &find).await;
+                let rejoins = repair.can_rejoin(&node, self).await;
                 return if rejoins { REPLACED } else { REMOVED }.into();
             }
             reason = served => return reason,
@@ -519,26 +504,41 @@ impl Server {
     }
 }
 
-/// Answers peers through `newcomer` until the member's initial state is decided.
-async fn receive(
-    newcomer: &Arc<Newcomer>,
-    arrivals: &mut mpsc::UnboundedReceiver<Arrival>,
-    begins: impl Future<Output = Result<InitialState, String>>,
-) -> Result<InitialState, String> {
-    let mut begins = std::pin::pin!(begins);
-    let mut peer_connections = JoinSet::new();
-    loop {
-        tokio::select! {
-            biased;
-            state = &mut begins => return state,
-            Some(arrival) = arrivals.recv() => {
-                if arrival.purpose != CLIENT && is_meant_for(&arrival, newcomer.identity()) {
-                    let newcomer = newcomer.clone();
-                    peer_connections.spawn(async move {
-                        newcomer.serve(arrival.purpose, Box::new(arrival.end)).await
-                    });
-                }
+impl PeerPort for Server {
+    fn clusters(&self) -> BoxFuture<'_, Vec<Reply>> {
+        let reply = match self.other().map(|node| node.roster()) {
+            Ok(roster) if roster.incarnation == 0 => {
+                Reply::Later("the member has applied no entry".into())
             }
+            Ok(roster) => Reply::Clusters(vec![roster]),
+            Err(reason) => Reply::NoCluster(reason),
+        };
+        std::future::ready(vec![reply]).boxed()
+    }
+
+    fn find(&self) -> BoxFuture<'_, Result<KnownMember, String>> {
+        std::future::ready(self.look_up()).boxed()
+    }
+
+    fn listen(&self, newcomer: Option<Arc<Newcomer>>) -> Result<Box<dyn Send>, String> {
+        let listener = tokio::spawn(receive(newcomer, self.arrivals.clone()));
+        Ok(Box::new(AbortOnDropHandle::new(listener)))
+    }
+}
+
+/// The connections to a server's address. Its current listener holds the lock.
+type Arrivals = Arc<tokio::sync::Mutex<mpsc::UnboundedReceiver<Arrival>>>;
+
+/// Answers peers through `newcomer`, and closes all other connections.
+async fn receive(newcomer: Option<Arc<Newcomer>>, arrivals: Arrivals) {
+    let (mut arrivals, mut peer_connections) = (arrivals.lock().await, JoinSet::new());
+    while let Some(arrival) = arrivals.recv().await {
+        if let Some(newcomer) = newcomer.clone()
+            && arrival.purpose != CLIENT
+            && is_meant_for(&arrival, newcomer.identity())
+        {
+            peer_connections
+                .spawn(async move { newcomer.serve(arrival.purpose, Box::new(arrival.end)).await });
         }
     }
 }
@@ -548,11 +548,8 @@ fn is_meant_for(arrival: &Arrival, own: Identity) -> bool {
 }
 
 /// Serves peer connections, and queues client connections.
-async fn accept(
-    node: Node,
-    mut arrivals: mpsc::UnboundedReceiver<Arrival>,
-    waiting: mpsc::UnboundedSender<End>,
-) {
+async fn accept(node: Node, arrivals: Arrivals, waiting: mpsc::UnboundedSender<End>) {
+    let mut arrivals = arrivals.lock().await;
     while let Some(arrival) = arrivals.recv().await {
         if arrival.purpose == CLIENT {
             waiting.send(arrival.end).ok();

@@ -1,6 +1,6 @@
 //! TLS errors with the texts of Go's library, because operators search logs for those.
 
-use std::{fmt, io};
+use std::{fmt, io, iter};
 
 use jiff::Timestamp;
 use rustls::pki_types::UnixTime;
@@ -85,6 +85,44 @@ pub fn mismatch(error: &io::Error) -> Option<Mismatch> {
     inner::<Handshake>(error)?.mismatch
 }
 
+/// An error of an established connection, with Go's text.
+#[derive(Debug)]
+struct Reworded(Error);
+
+impl fmt::Display for Reworded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&reason(&self.0))
+    }
+}
+
+impl std::error::Error for Reworded {}
+
+/// Returns the reason and advice if a request to another member has failed because either side rejected a certificate.
+pub fn refusal(error: &io::Error) -> Option<String> {
+    if mismatch(error).is_some() {
+        return Some(error.to_string());
+    }
+    // With TLS 1.3, the other side rejects a certificate after the handshake. hyper reports that only as a cause.
+    let causes = iter::successors(Some(error as &dyn std::error::Error), |&error| {
+        error.source()
+    });
+    let cause: &Error = causes
+        .filter_map(|cause| cause.downcast_ref())
+        .find_map(|cause| {
+            let late = inner::<Reworded>(cause).map(|late| &late.0);
+            late.or_else(|| inner(&inner::<Handshake>(cause)?.error))
+        })?;
+    let is_invalid = matches!(cause, Error::InvalidCertificate(_));
+    let cause = io::Error::other(cause.clone());
+    let advice = match Mismatch::of(&cause) {
+        Some(Mismatch::Clock) => {
+            "check the clocks of both machines, and the dates of the certificate"
+        }
+        _ => "all members need peer certificates for their hosts from a CA that the others trust",
+    };
+    (is_invalid || needs_advice(&cause)).then(|| format!("{}; {advice}", of(&cause)))
+}
+
 /// The certificate with this serial number is on the revocation list.
 #[derive(Debug)]
 pub(crate) struct RevokedSerial(pub String);
@@ -147,8 +185,8 @@ pub(crate) fn of(error: &io::Error) -> String {
 
 /// Rewords an error of an open connection. With TLS 1.3, a server rejects a client certificate after the handshake.
 pub(crate) fn reworded(error: io::Error) -> io::Error {
-    match inner(&error).map(reason) {
-        Some(text) => io::Error::new(error.kind(), text),
+    match inner::<Error>(&error) {
+        Some(cause) => io::Error::new(error.kind(), Reworded(cause.clone())),
         None => error,
     }
 }

@@ -25,7 +25,7 @@ pub use self::accept::{Acceptor, Endpoint};
 pub use self::cluster_key::{ClientFiles, ClusterKey, Issuance, Port};
 pub(crate) use self::connect::Connector;
 pub(crate) use self::errors::reworded;
-pub use self::errors::{Mismatch, REISSUE, mismatch, rejection};
+pub use self::errors::{Mismatch, REISSUE, mismatch, refusal, rejection};
 pub use self::self_signed::make as make_certificate;
 pub use self::settings::{Policy, Settings};
 pub use self::summary::Summary;

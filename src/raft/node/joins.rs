@@ -1,4 +1,4 @@
-//! The leader's side of `--join`. `repair/join_flag.rs` has the joiner's side.
+//! The leader's side of `--join`. `admission/` has the joiner's side.
 //!
 //! All checks come before the change, which is one log entry. It adds the joiner without a vote, and removes the dead
 //! member that the joiner replaces. `members.rs` promotes the joiner when it has caught up. Until then, the quorum does
@@ -26,6 +26,9 @@ const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(3600);
 /// A joiner that is silent for this long before its promotion is removed. The time is enough for a reboot.
 const ABANDONED_AFTER: Duration = Duration::from_secs(300);
 
+const FOUNDS_ALONE: &str = "the first member would found a second, empty cluster if it lost its disk. Restart that member \
+    with --join and the addresses of all members, and without --initial-cluster";
+
 impl Node {
     /// Adds the joiner `id`, or returns the obstacle. Fails unless this member leads.
     pub(super) async fn lead_join(&self, id: u64, join: &Join) -> Result<Joined, Error> {
@@ -40,6 +43,9 @@ impl Node {
         // The response to an earlier request was lost.
         if self.cluster().member(id).is_some() {
             return Ok(());
+        }
+        if self.rules().founds_alone {
+            return Err(Obstacle::Rejected(FOUNDS_ALONE.into()));
         }
         self.check_clock(join)?;
         // An address that does not answer must not delay other changes, so check it without the permit.

@@ -24,7 +24,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const LEADERLESS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The pause after a failed ping, as between two of etcd's dials. A first member that has lost its disk waits only
-/// briefly for a ping before it founds a new cluster: see `start/newcomer.rs`.
+/// briefly for a ping before it founds a new cluster: see `admission/newcomer.rs`.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Node {

@@ -1,18 +1,24 @@
 //! Tests of repair with damaged and lost data on a simulated disk, against fake members.
 
+use std::time::Duration;
+
 use bytes::BytesMut;
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use kv_api::error::ApiError;
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{Greeting, LogId, PeerRequest, PeerResponse, Refusal};
+use kv_runtime::clock::Clock;
 use kv_storage::testing::sim_disk::SimDisk;
 use parking_lot::Mutex;
 use tokio::io::{AsyncWriteExt, DuplexStream};
+use tokio::time::Instant;
 
 use super::*;
 use crate::InitialCluster;
 use crate::peers::link::{Answer, Ask};
 use crate::peers::wire::{Connect, Frames, Lane, Wire, write_frame};
+use crate::tests::Find;
 
 const SILENT: u64 = 2;
 const FOLLOWER: u64 = 3;
@@ -183,7 +189,7 @@ fn write_garbage(disk: &SimDisk) {
 
 const WAIT: Duration = Duration::from_secs(30);
 
-/// Runs [`Repair::identify`], at `now` on the wall clock.
+/// Determines the member's identity, at `now` on the wall clock.
 async fn identify<'a>(
     disk: &SimDisk,
     others: &Others,
@@ -195,16 +201,26 @@ async fn identify<'a>(
         state,
         ..founders()
     };
-    let connect: Arc<dyn Connect> = Arc::new(others.clone());
-    let receive: &Receive<'_> = &|_, decision| decision;
-    let repair = repair(disk);
-    let joining = Joining {
-        connect: &connect,
-        find,
-        wait: WAIT,
-        receive,
+    struct Stopped(i64);
+    impl Clock for Stopped {
+        fn uptime(&self) -> kv_base::Uptime {
+            kv_base::Uptime::default()
+        }
+
+        fn wall_ms(&self) -> i64 {
+            self.0
+        }
+    }
+    let environment = Environment {
+        clock: Arc::new(Stopped(now)),
+        disk: Arc::new(disk.clone()),
+        ..Environment::real(Arc::new(others.clone()))
     };
-    let identified = repair.identify(&initial, now, joining);
+    let options = Options {
+        initial,
+        ..options()
+    };
+    let identified = crate::tests::identify(&options, &environment, find, WAIT);
     match identified.await? {
         InitialState::Existing(Some(identity)) => Ok(identity),
         state => panic!("{state:?}"),

@@ -3,7 +3,6 @@
 pub(crate) mod data_dir;
 pub(crate) mod imported;
 pub(crate) mod initial;
-pub(crate) mod newcomer;
 pub(crate) mod open;
 mod pair;
 pub(crate) mod restore;

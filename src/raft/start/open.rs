@@ -15,8 +15,8 @@ use tracing::{info, warn};
 
 use super::data_dir::DataDir;
 use super::initial::{InitialState, Plan};
-use super::newcomer::Newcomer;
 use super::{data_dir, pair};
+use crate::admission::Newcomer;
 use crate::identity::Identity;
 use crate::log::{Log, entry};
 use crate::options::{Environment, Options};

@@ -9,7 +9,6 @@ use tokio::time::timeout;
 
 use super::*;
 use crate::peers::link::{Answer, Ask, ask_once};
-use crate::repair::{Joining, Obstacle, Receive, Repair, Roster};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -79,32 +78,17 @@ impl Host {
 
     /// Determines the identity of the member, as the server does with `--join`.
     async fn ask(&self) -> Result<InitialState, Fault> {
-        let environment = self.environment();
-        let locate = || std::future::ready(roster(&self.net)).boxed();
-        let find = || async { Err::<KnownMember, _>("not needed".to_string()) }.boxed();
-        let (newcomers, is_reachable) = (self.net.2.clone(), self.is_reachable);
-        let receive: &Receive<'_> = &move |newcomer, decision| {
-            let (newcomers, id) = (newcomers.clone(), newcomer.identity().member_id);
-            async move {
-                if is_reachable {
-                    newcomers.lock().insert(id, newcomer);
-                }
-                let state = decision.await;
-                newcomers.lock().remove(&id);
-                state
-            }
-            .boxed()
+        let mut options = self.options.clone();
+        options.initial.state = InitialState::Existing(None);
+        let admission = Admission {
+            mode: Mode::Join,
+            options: &options,
+            environment: &self.environment(),
+            port: self,
+            wait_for_disk: self.wait_for_disk,
+            init_command: "",
         };
-        let joining = Joining {
-            connect: &environment.connect,
-            find: &find,
-            wait: self.wait_for_disk,
-            receive,
-        };
-        let repair = Repair::new(environment.disk.clone(), &self.options.data_dir, None);
-        let (initial, clock) = (&self.options.initial, &*environment.clock);
-        let state = repair.identify_or_join(initial, &locate, clock, joining);
-        state.await
+        admission.identify().await
     }
 
     /// Starts the member, but no other member reaches it.
@@ -159,14 +143,33 @@ fn id(node: &Node) -> u64 {
     node.identity().member_id
 }
 
-fn roster(net: &Net) -> Result<Roster, Obstacle> {
-    let nodes = net.0.lock();
-    let newest = nodes.values().max_by_key(|node| node.status().applied);
-    let newest = newest.ok_or(Obstacle::Wait("no member runs".into()))?;
-    Ok(Roster {
-        cluster_id: newest.identity().cluster_id,
-        members: newest.cluster().members().cloned().collect(),
-    })
+impl PeerPort for Host {
+    fn clusters(&self) -> BoxFuture<'_, Vec<admission::Reply>> {
+        let nodes = self.net.0.lock();
+        let newest = nodes.values().max_by_key(|node| node.status().applied);
+        let reply = newest.map(|node| admission::Reply::Clusters(vec![node.roster()]));
+        std::future::ready(Vec::from_iter(reply)).boxed()
+    }
+
+    fn find(&self) -> BoxFuture<'_, Result<KnownMember, String>> {
+        unreachable!("no member needs a repair")
+    }
+
+    fn listen(&self, newcomer: Option<Arc<Newcomer>>) -> Result<Box<dyn Send>, String> {
+        struct Listener(Net, u64);
+        impl Drop for Listener {
+            fn drop(&mut self) {
+                self.0.2.lock().remove(&self.1);
+            }
+        }
+        Ok(Box::new(newcomer.filter(|_| self.is_reachable).map(
+            |newcomer| {
+                let id = newcomer.identity().member_id;
+                self.net.2.lock().insert(id, newcomer);
+                Listener(self.net.clone(), id)
+            },
+        )))
+    }
 }
 
 /// The members as `name@address`, sorted.
@@ -414,4 +417,35 @@ async fn name_in_use_is_rejected_at_an_added_address() {
     let error = Host::new(&net, "a", "2").rejection().await;
     assert!(error.contains("the name \"a\" is in use"), "{error}");
     assert_eq!(members(&a), "@2 a@1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn replacement_must_answer_at_the_members_address_if_clients_need_credentials() {
+    let net = simulated();
+    let mut founder = Host::new(&net, "a", "1");
+    founder.options.rules.verifies_clients = true;
+    let a = founder.found().await;
+    add(&a, "http://2:1").await;
+    let replace = MemberChange {
+        change: Some(Change::Replace(77)),
+        new_id: 78,
+        ..MemberChange::default()
+    };
+    // First nothing answers at the address, then another process, and then the sender.
+    for (there, is_replaced) in [(None, false), (Some(79), false), (Some(78), true)] {
+        if let Some(member_id) = there {
+            let own = Identity {
+                member_id,
+                ..a.identity()
+            };
+            net.2
+                .lock()
+                .insert(77, Arc::new(Newcomer::new(own, [], Arc::new(net.clone()))));
+        }
+        assert_eq!(
+            a.lead_change(&replace).await.is_ok(),
+            is_replaced,
+            "{there:?}"
+        );
+    }
 }

@@ -6,8 +6,7 @@ use kv_storage::wal::Wal;
 
 use super::*;
 use crate::peers::link::Links;
-use crate::repair::{Joining, Receive, Repair};
-use crate::start::newcomer::Find;
+use crate::repair::Repair;
 
 impl Net {
     /// Creates a founder that has not started yet, and makes it reachable.
@@ -23,7 +22,7 @@ impl Net {
     async fn begin(&self, mut options: Options) -> Node {
         let newcomer = self.newcomer(&options);
         options.initial.state = newcomer
-            .found(&find_none)
+            .found(&UNREACHED)
             .await
             .expect("the cluster can be founded");
         self.2.lock().remove(&newcomer.identity().member_id);
@@ -36,15 +35,14 @@ impl Net {
         let id = known.own.member_id;
         let joiner = Arc::new(Newcomer::joiner(&known, Arc::new(self.clone())));
         self.2.lock().insert(id, joiner.clone());
-        let joined = joiner.join(known, find, Duration::ZERO).await;
+        let joined = joiner.join(known, &Finds(find), Duration::ZERO).await;
         self.2.lock().remove(&id);
         joined
     }
 }
 
 impl Net {
-    /// Starts a member as the server does: determines its identity, then opens the data directory. The member is
-    /// reachable only while it determines its identity, at the address of the member that `find` returns.
+    /// Starts a member as the server does: determines its identity, then opens the data directory. It is not reachable.
     async fn start_like_server<'a>(
         &self,
         mut options: Options,
@@ -52,28 +50,7 @@ impl Net {
     ) -> Result<Node, Fault> {
         let (mut environment, _) = environment();
         environment.connect = Arc::new(self.clone());
-        let at = find().await.map_or(0, |known| known.own.member_id);
-        let newcomers = self.2.clone();
-        let receive: &Receive<'_> = &move |newcomer, decision| {
-            let newcomers = newcomers.clone();
-            async move {
-                newcomers.lock().insert(at, newcomer);
-                let state = decision.await;
-                newcomers.lock().remove(&at);
-                state
-            }
-            .boxed()
-        };
-        let repair = Repair::new(environment.disk.clone(), &options.data_dir, None);
-        let (initial, connect) = (options.initial.clone(), &environment.connect);
-        let joining = Joining {
-            connect,
-            find,
-            wait: Duration::ZERO,
-            receive,
-        };
-        let state = repair.identify(&initial, 0, joining);
-        options.initial.state = state.await?;
+        options.initial.state = identify(&options, &environment, find, Duration::ZERO).await?;
         repair::start(options, environment).await
     }
 
@@ -83,6 +60,8 @@ impl Net {
         self.0.lock().insert(id, node.clone());
     }
 }
+
+const UNREACHED: Finds<'_, '_> = Finds(&find_none);
 
 /// A `find` that reaches no member.
 fn find_none() -> BoxFuture<'static, Result<KnownMember, String>> {
@@ -110,7 +89,7 @@ async fn founded(here: usize, members: usize) -> Option<Duration> {
     let options = (1..=here).map(|number| founder(&scratch, number, members));
     let newcomers: Vec<_> = options.map(|options| net.newcomer(&options)).collect();
     let start = tokio::time::Instant::now();
-    let founded = newcomers.iter().map(|newcomer| newcomer.found(&find_none));
+    let founded = newcomers.iter().map(|newcomer| newcomer.found(&UNREACHED));
     let founded = futures_util::future::try_join_all(founded);
     let founded = tokio::time::timeout(Duration::from_secs(3600), founded).await;
     let states = founded.ok()?.expect("the cluster is new");
@@ -173,7 +152,7 @@ async fn founders_wait_for_a_member_that_is_still_starting() {
     });
     net.newcomer(&options[0]);
     let second = Newcomer::founder(&options[1].initial, connect).expect("valid flags");
-    let found = tokio::time::timeout(Duration::from_secs(3600), second.found(&find_none)).await;
+    let found = tokio::time::timeout(Duration::from_secs(3600), second.found(&UNREACHED)).await;
     assert!(
         found.is_err(),
         "it may have the data of the cluster: {found:?}"
@@ -231,7 +210,7 @@ async fn member_that_lost_its_log_gets_a_new_id() {
         .expect("a number");
     let mut options = founder(&scratch, number, 3);
     options.data_dir.push("anew");
-    let found = net.newcomer(&options).found(&find_none).await;
+    let found = net.newcomer(&options).found(&UNREACHED).await;
     assert_eq!(found, Ok(InitialState::Existing(None)), "it has to join");
     net.2.lock().clear();
 
@@ -343,7 +322,7 @@ async fn address_check_does_not_count_as_a_waiting_founder() {
     let waiting = net.newcomer(&founder(&scratch, 2, 3));
     let id = waiting.identity().member_id;
     assert_eq!(links.member_at_address(id, 77).await.ok(), Some(id));
-    let found = waiting.found(&find_none).await;
+    let found = waiting.found(&UNREACHED).await;
     assert_eq!(found, Ok(InitialState::Existing(None)), "a cluster exists");
 }
 
@@ -355,7 +334,7 @@ async fn no_cluster_is_founded_after_an_unlisted_member_connects() {
         let founders: Vec<_> = founders.map(|options| net.newcomer(&options)).collect();
         let (_later, visit) = tokio::io::duplex(1 << 10);
         let visited = founders[0].serve(77, Box::new(visit));
-        let found = founders.iter().map(|founder| founder.found(&find_none));
+        let found = founders.iter().map(|founder| founder.found(&UNREACHED));
         let (states, _) = tokio::join!(join_all(found), visited);
         for state in states {
             assert_eq!(state, Ok(InitialState::Existing(None)), "a second cluster");
@@ -372,7 +351,7 @@ async fn process_with_another_id_does_not_count_as_a_waiting_founder() {
     let copy = net.newcomer(&founder(&scratch, 2, 3));
     *net.2.lock() = HashMap::from([(third, copy)]);
     let first = net.newcomer(&founder(&scratch, 1, 3));
-    let found = tokio::time::timeout(Duration::from_secs(3600), first.found(&find_none)).await;
+    let found = tokio::time::timeout(Duration::from_secs(3600), first.found(&UNREACHED)).await;
     assert!(found.is_err(), "the third founder is missing: {found:?}");
 }
 
@@ -707,7 +686,7 @@ async fn replaced_member_joins_again_with_its_old_data_directory() {
     let result = tokio::time::timeout(Duration::from_secs(60), removed.removed());
     result.await.expect("the peers report the removal");
     let repair = Repair::new(Arc::new(RealDisk), &options.data_dir, None);
-    assert!(repair.can_rejoin(&removed, &find).await);
+    assert!(repair.can_rejoin(&removed, &Finds(&find)).await);
     net.stop(removed).await;
 
     let node = net.start_like_server(options.clone(), &find).await;

@@ -58,6 +58,7 @@ use tokio_util::sync::CancellationToken;
 use super::log::{LogStore, entry};
 use super::propose::Pending;
 use super::*;
+use crate::admission::{Admission, KnownMember, Mode, Newcomer, PeerPort};
 use crate::testing::{Alone, Held};
 
 /// The path of a data directory that does not exist yet, in a temporary directory.
@@ -383,4 +384,47 @@ async fn until_heartbeats(follower: &Node, count: u64) {
     // The last write may still cause two append requests: its entry, and its commit index.
     let goal = follower.appends().1 + 2 + count;
     until("heartbeats arrive", || follower.appends().1 >= goal).await;
+}
+
+/// Returns what the other members know about a starting member.
+pub(crate) type Find<'a> =
+    dyn Fn() -> BoxFuture<'a, Result<KnownMember, String>> + Send + Sync + 'a;
+
+/// The network of a starting member that has no `--join`, and is not reachable.
+pub(crate) struct Finds<'a, 'b>(pub(crate) &'b Find<'a>);
+
+impl PeerPort for Finds<'_, '_> {
+    fn clusters(&self) -> BoxFuture<'_, Vec<admission::Reply>> {
+        unreachable!("there is no --join")
+    }
+
+    fn find(&self) -> BoxFuture<'_, Result<KnownMember, String>> {
+        self.0()
+    }
+
+    fn listen(&self, _: Option<Arc<Newcomer>>) -> Result<Box<dyn Send>, String> {
+        Ok(Box::new(()))
+    }
+}
+
+/// Determines the identity of a member with etcd's flags.
+pub(crate) async fn identify(
+    options: &Options,
+    environment: &Environment,
+    find: &Find<'_>,
+    wait_for_disk: Duration,
+) -> Result<InitialState, Fault> {
+    let mode = match options.initial.state {
+        InitialState::New => Mode::New,
+        InitialState::Existing(_) => Mode::Existing,
+    };
+    let admission = Admission {
+        mode,
+        options,
+        environment,
+        port: &Finds(find),
+        wait_for_disk,
+        init_command: "",
+    };
+    admission.identify().await
 }

@@ -82,12 +82,15 @@ fn bootstrap(typed: &FlagValues) -> Result<(), String> {
     if sources.iter().filter(|given| **given).count() > 1 {
         return Err("multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\"".into());
     }
+    if typed.bool("init") && (typed.text("join").is_empty() || typed.bool("force-new-cluster")) {
+        return Err("--init needs --join with the addresses of all members, and excludes --force-new-cluster".into());
+    }
     if !typed.text("join").is_empty() {
         if sources.contains(&true) {
             return Err("--join cannot be combined with --initial-cluster or discovery, which create a cluster; remove one of them".into());
         }
         if typed.text("name") == DEFAULT_NAME {
-            return Err("--join needs --name: give each member a name of its own, and a replacement the name of the dead member".into());
+            return Err("--join needs --name or --host: give each member a name of its own, and a replacement the name of the dead member".into());
         }
     }
     if endpoints.is_empty() != token.is_empty() {

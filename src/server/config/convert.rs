@@ -72,6 +72,9 @@ pub(crate) fn convert(typed: &FlagValues) -> Result<Config, String> {
         discovery: discovery(typed),
         existing: typed.text("initial-cluster-state") == "existing",
         join: bootstrap::join_urls(typed)?,
+        init: typed.bool("init"),
+        is_host_advertised: !typed.list("host").is_empty()
+            && !typed.is_explicit("initial-advertise-peer-urls"),
         wait_for_disk: duration(typed, "wait-for-disk"),
         force_new_cluster: typed.bool("force-new-cluster"),
         strict_reconfig: typed.bool("strict-reconfig-check"),

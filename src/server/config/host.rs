@@ -34,10 +34,17 @@ pub(super) const PEER: PortFlags = PortFlags {
     prefix: "peer-",
 };
 
-/// Sets the URL flags that the user has not set. Returns false if there is neither a host nor a cluster key.
+/// Sets the name and the URL flags that the user has not set. Returns false if there is neither a host nor a cluster key.
 pub(super) fn derive_urls(typed: &mut FlagValues) -> bool {
     if typed.list("host").is_empty() && !has_key(typed) {
         return false;
+    }
+    if let Some(host) = typed
+        .list("host")
+        .first()
+        .filter(|_| !typed.is_explicit("name"))
+    {
+        typed.replace("name", Value::Text(unbracketed(host).into()));
     }
     for flags in [CLIENT, PEER] {
         let advertised = flags.urls(typed, flags.advertise);
@@ -200,7 +207,7 @@ mod tests {
             let lists = lists.map(|urls| Vec::from_iter(urls.iter().map(Url::to_string)).join(","));
             assert_eq!(lists.join(" "), wanted, "{line}");
             let founders = config.bootstrap_members(&|_| None).expect(line);
-            assert_eq!(founders["default"], config.advertise_peer, "{line}");
+            assert_eq!(founders[&config.name], config.advertise_peer, "{line}");
         }
     }
 

@@ -60,7 +60,17 @@ pub(crate) fn configure(
     is_at_terminal: bool,
 ) -> Result<Configured, ConfigError> {
     let typed = match config_file(&typed, &environment) {
-        Some(path) => from_file(&path)?,
+        Some(path) => {
+            let mut file = from_file(&path)?;
+            // These two are commands for one start, so they do not belong into the file.
+            for name in ["init", "force-new-cluster"] {
+                file.replace(
+                    name,
+                    flags::Value::Bool(typed.bool(name) || file.bool(name)),
+                );
+            }
+            file
+        }
         None => from_environment(typed, environment, is_at_terminal)?,
     };
     let logging = config::logging(&typed).map_err(|refusal| match refusal {

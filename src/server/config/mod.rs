@@ -85,8 +85,12 @@ pub struct Config {
     /// How to discover the initial members if `initial_cluster` does not list them.
     pub(crate) discovery: Option<Source>,
     pub(crate) existing: bool,
-    /// The peer URLs of `--join`. A member that has any never founds a cluster.
+    /// The peer URLs of `--join`. A member that has any founds a cluster only with `--init`.
     pub(crate) join: Vec<Url>,
+    /// Create the cluster, and exit.
+    pub(crate) init: bool,
+    /// True if the advertised peer URLs follow from `--host`.
+    pub(crate) is_host_advertised: bool,
     /// How long a member without its data waits for its disk to be mounted, before it copies the data from the cluster.
     pub(crate) wait_for_disk: Duration,
     pub(crate) force_new_cluster: bool,

@@ -14,7 +14,8 @@ use kv_base::Fault;
 use kv_etcd_files::messages;
 use kv_net::rpc::Method;
 use kv_net::{Remote, RequestBody, Url};
-use kv_raft::{Identity, KnownMember, LogJoin, Wire};
+use kv_raft::admission::KnownMember;
+use kv_raft::{Identity, LogJoin, Wire};
 use kv_runtime::task::Tracker;
 use kv_runtime::threads::run_on;
 use prost::Message;
@@ -27,8 +28,10 @@ use crate::audit::Entry;
 use crate::body::Body;
 use crate::call::Credentials;
 use crate::member::{Admin, Member};
-use crate::startup::peer_dialer::{ANY_MEMBER, CLUSTER_ID, FROM, OTHER_CLUSTER, PROTOCOL, TO};
-use crate::startup::{peer_dialer, repair};
+use crate::startup::peer_dialer::{
+    ANY_MEMBER, CLUSTER_ID, FROM, OTHER_CLUSTER, PROTOCOL, TO, read_id,
+};
+use crate::startup::{peer_dialer, peer_port};
 
 /// Maximum size in bytes of a request body on the peer port. These requests contain only one number, so they are far
 /// smaller.
@@ -113,9 +116,16 @@ fn members(member: &Member) -> Response<Body> {
     let rows = Vec::from_iter(list.iter().map(messages::Member::from));
     let text = format!("{}\n", json!(rows));
     let mut response = answer(StatusCode::OK, JSON, text);
-    let removed = Vec::from_iter(member.admin.cluster().removed().map(|id| format!("{id:x}")));
-    let removed = HeaderValue::try_from(removed.join(",")).expect("hex digits and commas");
-    response.headers_mut().insert(peer_dialer::REMOVED, removed);
+    let cluster = member.admin.cluster();
+    let removed = Vec::from_iter(cluster.removed().map(|id| format!("{id:x}"))).join(",");
+    let incarnation = format!("{:x}", cluster.incarnation());
+    for (name, text) in [
+        (peer_dialer::REMOVED, removed),
+        (peer_dialer::INCARNATION, incarnation),
+    ] {
+        let value = HeaderValue::try_from(text).expect("hex digits and commas");
+        response.headers_mut().insert(name, value);
+    }
     with_cluster(member.identity(), response)
 }
 
@@ -165,11 +175,6 @@ async fn downgrade(member: &Member) -> Response<Body> {
     with_cluster(member.identity(), response)
 }
 
-pub(crate) fn read_id(request: &Request<RequestBody>, name: HeaderName) -> Option<u64> {
-    let value = request.headers().get(name)?.to_str().ok()?;
-    u64::from_str_radix(value, 16).ok()
-}
-
 /// Returns the identity and the peer URLs of the sender, if it is a member of a running cluster.
 pub(crate) fn sender(request: &Request<RequestBody>) -> Option<(Identity, Vec<Url>)> {
     let urls = request
@@ -178,8 +183,8 @@ pub(crate) fn sender(request: &Request<RequestBody>) -> Option<(Identity, Vec<Ur
         .to_str()
         .ok()?;
     let identity = Identity {
-        cluster_id: read_id(request, CLUSTER_ID)?,
-        member_id: read_id(request, FROM)?,
+        cluster_id: read_id(request.headers(), CLUSTER_ID)?,
+        member_id: read_id(request.headers(), FROM)?,
     };
     Some((identity, Url::parse_list(urls).ok()?))
 }
@@ -199,7 +204,7 @@ async fn stop_if_founded_again(member: &Member, (from, urls): (Identity, Vec<Url
         known.removed.contains(&own.member_id)
             || known.has_run && known.own.member_id == own.member_id
     };
-    let found = repair::find(&member.config, &member.tls.dialer, &urls);
+    let found = peer_port::find_at(&member.config, &member.tls.dialer, &urls);
     if from.cluster_id == own.cluster_id || found.await.is_ok_and(has_run_there) {
         member.admin.end(&Fault::Outdated(format!(
             "unknown member {:x} at {url} has connected with the ID of this cluster: this member was started without \
@@ -221,12 +226,12 @@ fn accept_peer(
     remote: Arc<Remote>,
 ) -> Response<Body> {
     let own = admin.identity();
-    if read_id(&request, CLUSTER_ID) != Some(own.cluster_id)
-        && let Some(from) = read_id(&request, FROM)
+    if read_id(request.headers(), CLUSTER_ID) != Some(own.cluster_id)
+        && let Some(from) = read_id(request.headers(), FROM)
     {
         admin.record_foreign(from);
     }
-    let is_recipient = read_id(&request, TO) == Some(own.member_id);
+    let is_recipient = read_id(request.headers(), TO) == Some(own.member_id);
     let is_removed = |from| admin.cluster().is_removed(from);
     let here = admin.clone();
     let log_join: LogJoin = Box::new(move |joiner, result| {
@@ -252,11 +257,14 @@ pub(crate) fn wire<S>(
 where
     S: Future<Output = io::Result<()>> + Send,
 {
-    if read_id(&request, CLUSTER_ID) != Some(own.cluster_id) {
+    if read_id(request.headers(), CLUSTER_ID) != Some(own.cluster_id) {
         let refusal = error(StatusCode::PRECONDITION_FAILED, OTHER_CLUSTER);
         return with_cluster(own, refusal);
     }
-    let (from, to) = (read_id(&request, FROM), read_id(&request, TO));
+    let (from, to) = (
+        read_id(request.headers(), FROM),
+        read_id(request.headers(), TO),
+    );
     let is_recipient = to.is_some_and(|to| to == own.member_id || to == ANY_MEMBER);
     if !is_recipient && !from.is_some_and(is_removed) {
         return error(StatusCode::PRECONDITION_FAILED, "to field mismatch");

@@ -7,7 +7,7 @@ use kv_etcd_files::import;
 use kv_runtime::blocking::blocking;
 use kv_state::machine::command;
 
-use super::join;
+use super::peer_port;
 use crate::config::Config;
 
 /// If the flags name etcd's directories, returns `config` with the subdirectories for kv's files in their place.
@@ -46,7 +46,7 @@ pub(crate) async fn run(config: &Config) -> Result<(), Fault> {
             bcrypt_cost: config.bcrypt_cost,
         },
         needs_v2: config.needs_v2,
-        has_others: !join::others(config).is_empty(),
+        has_others: !peer_port::others(config).is_empty(),
     };
     blocking(move || import::run(&dirs, &options)).await
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use http::{Request, Response, StatusCode};
 use kv_net::{Bound, Remote, RequestBody, Settings, Url};
-use kv_raft::Newcomer;
+use kv_raft::admission::Newcomer;
 use kv_runtime::supervisor::{Group, Supervisor, Tasks};
 use kv_runtime::task::Tracker;
 use kv_runtime::threads::Threads;
@@ -29,13 +29,13 @@ impl StartupListener {
     /// Serves connections from other members while this member, the `newcomer`, has no data and no Raft node yet.
     /// Adds the peer URLs of these members to `callers`.
     pub(crate) fn for_peers(
-        newcomer: &Arc<Newcomer>,
+        newcomer: Option<Arc<Newcomer>>,
         callers: &Callers,
         sockets: &[Bound],
         settings: &Settings,
     ) -> io::Result<StartupListener> {
         let service = Peers {
-            newcomer: newcomer.clone(),
+            newcomer,
             callers: callers.clone(),
             peer_connections: Tracker::default(),
         };
@@ -85,28 +85,28 @@ impl Drop for StartupListener {
 }
 
 struct Peers {
-    newcomer: Arc<Newcomer>,
+    newcomer: Option<Arc<Newcomer>>,
     callers: Callers,
     peer_connections: Tracker,
 }
 
 impl kv_net::Service for Peers {
     async fn call(&self, request: Request<RequestBody>, _: Arc<Remote>) -> Response<Body> {
-        if request.uri().path() != peer_dialer::PATH {
-            let text = "this member is still starting; try again later";
-            return error(StatusCode::SERVICE_UNAVAILABLE, text);
-        }
-        let newcomer = self.newcomer.clone();
-        let own = newcomer.identity();
-        let has_id = peer::read_id(&request, peer_dialer::CLUSTER_ID) == Some(own.cluster_id);
         let urls = peer::sender(&request).map(|(_, urls)| urls);
         let is_running = urls.is_some();
         self.callers.lock().extend(urls.into_iter().flatten());
-        let serve = async move |from, wire| newcomer.serve(from, wire).await;
+        let (Some(newcomer), peer_dialer::PATH) = (&self.newcomer, request.uri().path()) else {
+            let text = "this member is still starting; try again later";
+            return error(StatusCode::SERVICE_UNAVAILABLE, text);
+        };
+        let (own, serving) = (newcomer.identity(), newcomer.clone());
+        let has_id = peer_dialer::read_id(request.headers(), peer_dialer::CLUSTER_ID)
+            == Some(own.cluster_id);
+        let serve = async move |from, wire| serving.serve(from, wire).await;
         let mut response = peer::wire(own, request, &self.peer_connections, |_| false, serve);
         if response.status() == StatusCode::PRECONDITION_FAILED {
             if has_id || is_running {
-                self.newcomer.meet_running_cluster(has_id);
+                newcomer.meet_running_cluster(has_id);
             }
             // This member has not joined a cluster yet, so respond with 503 and not with a cluster ID mismatch.
             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;

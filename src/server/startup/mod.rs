@@ -5,15 +5,14 @@
 
 pub(crate) mod addresses;
 pub(crate) mod import;
-pub(crate) mod join;
 pub(crate) mod late_disk;
 pub(crate) mod listener;
 pub(crate) mod log_line;
 pub(crate) mod peer_dialer;
+pub(crate) mod peer_port;
 pub(crate) mod repair;
 pub(crate) mod running;
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -23,10 +22,9 @@ use kv_base::release::VERSION;
 use kv_net::dns::resolve;
 use kv_net::flow::BUDGET;
 use kv_net::{Bound, Settings, Url};
-use kv_raft::repair::{Joining, Receive};
-use kv_raft::{Connect, Fatal, Node};
+use kv_raft::admission::{self, Admission, Mode};
+use kv_raft::{Fatal, Node};
 use kv_runtime::blocking::blocking;
-use kv_runtime::clock::{Clock, RealClock};
 use kv_runtime::signals::{ShutdownCause, Signals};
 use kv_runtime::telemetry::raw;
 use kv_runtime::threads::Threads;
@@ -46,8 +44,9 @@ use super::member::Member;
 use super::tls::Tls;
 use crate::config::load::Configured;
 use crate::startup::late_disk::Directories;
-use crate::startup::listener::{Callers, StartupListener};
+use crate::startup::listener::StartupListener;
 use crate::startup::peer_dialer::PeerDialer;
+use crate::startup::peer_port::Network;
 use crate::startup::running::{Running, Security};
 use crate::tasks::resource_usage;
 use crate::v2_proxy;
@@ -59,6 +58,9 @@ const LOCK_WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// The server does not start unless the process may open more than this many files. A lower limit would leave no file
 /// descriptors for connections.
 const RESERVED_FILES: u64 = 150;
+
+/// How often a member without others asks the addresses of `--join` for their cluster.
+const OTHER_CLUSTER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time that a stalled member gets to shut down cleanly before the process exits.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
@@ -93,12 +95,13 @@ pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<Shut
         sockets,
     } = match started {
         Ok(started) => started,
-        Err(StartError::Full(members)) => {
+        Err(NotStarted::Full(members)) => {
             info!("discovery cluster full, falling back to proxy");
             let members = kv_raft::InitialCluster::parse(&members);
             return v2_proxy::run(&config, Some(members), &mut signals).await;
         }
-        Err(StartError::Fault(fault)) => return Err(fault),
+        Err(NotStarted::Initialized) => return Ok(ShutdownCause::Done),
+        Err(NotStarted::Fault(fault)) => return Err(fault),
     };
     watched.get_or_init(|| node.clone());
     let (peer, metrics) = (sockets.peer, sockets.metrics);
@@ -108,6 +111,7 @@ pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<Shut
         ending = wait_for_signal_or_removal(&mut signals, &member, &node) => Ok(ending),
         fault = running.serve(sockets.client, sockets.client_http) => Err(fault),
         fault = directories.restart_if_covered() => Err(fault),
+        fault = meet_other_cluster(&member, &node), if !member.config.join.is_empty() => Err(fault),
     };
     stopping.cancel();
     tokio::select! {
@@ -165,20 +169,27 @@ struct Started {
     sockets: Sockets,
 }
 
-enum StartError {
+/// Why no member runs.
+enum NotStarted {
+    /// `--init` has done its work.
+    Initialized,
     /// Discovery found the cluster full, and the fallback is to run as a proxy. Holds the cluster's member list.
     Full(String),
     Fault(Fault),
 }
 
-impl From<Fault> for StartError {
-    fn from(fault: Fault) -> StartError {
-        StartError::Fault(fault)
+impl From<Fault> for NotStarted {
+    fn from(fault: Fault) -> NotStarted {
+        NotStarted::Fault(fault)
     }
 }
 
-async fn begin(config: &Config, threads: Threads) -> Result<Started, StartError> {
+async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted> {
     let logins = Logins::open(config).map_err(Fault::Misconfigured)?;
+    if config.init {
+        initialize(config).await?;
+        return Err(NotStarted::Initialized);
+    }
     let has_data = announce_data_dir(config);
     let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
     if config.reuse_port {
@@ -197,10 +208,15 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, StartError>
     let listener = StartupListener::for_probes(&sockets.metrics, &settings);
     let listener = listener.map_err(Fault::no_resource)?;
     import::run(config).await?;
-    let initial = initial(config, &tls, &sockets.peer).await?;
+    let options = identify(config, &tls, &sockets.peer).await?;
     log_line::log(config, has_data);
     wait_for_directory(config).await;
-    let node = start_member(config, &tls, initial, threads).await?;
+    let node = start_member(config, &tls, options, threads).await?;
+    let network = Network::new(config, &tls);
+    if !config.join.is_empty() {
+        admission::check_alone(&node, &network).await?;
+    }
+    network.check_host(&node).await?;
     listener.close().await;
     Ok(Started {
         node,
@@ -278,17 +294,17 @@ fn announce_data_dir(config: &Config) -> bool {
     initialized
 }
 
-/// Determines how this member starts: from its own data, from the flags, or by joining the other members.
-async fn initial(
+/// Returns the options with which this member starts: from its own data, from the flags, or by joining the others.
+async fn identify(
     config: &Config,
     tls: &Tls,
     peer: &[Bound],
-) -> Result<kv_raft::Initial, StartError> {
+) -> Result<kv_raft::Options, NotStarted> {
     let blank = kv_raft::is_blank(&RealDisk, &config.data_dir, config.wal_dir.as_deref())?;
     let found = if blank {
         match discovery::complete(config, true).await {
             Err(Refusal::Full(members)) if config.proxy.is_fallback => {
-                return Err(StartError::Full(members));
+                return Err(NotStarted::Full(members));
             }
             found => found.map_err(Refusal::into_fault)?,
         }
@@ -296,74 +312,81 @@ async fn initial(
         None
     };
     let config = found.as_ref().unwrap_or(config);
-    let joins = !config.join.is_empty();
-    let mut initial = kv_raft::Initial {
+    let mode = match config {
+        Config { init: true, .. } => Mode::Init,
+        Config { join, .. } if !join.is_empty() => Mode::Join,
+        // Discovery lists the founders only once. Later, a member with an empty log waits for the other founders.
+        _ if config.existing || !blank && config.discovery.is_some() => Mode::Existing,
+        _ => Mode::New,
+    };
+    let initial = kv_raft::Initial {
         name: config.name.clone(),
         cluster: config.initial_cluster.clone(),
         token: config.token.clone(),
-        // Discovery lists the founders only once. Later, a member with an empty log waits for the other founders.
-        state: if config.existing || joins || !blank && config.discovery.is_some() {
-            kv_raft::InitialState::Existing(None)
-        } else {
-            kv_raft::InitialState::New
+        state: match mode {
+            Mode::New => kv_raft::InitialState::New,
+            _ => kv_raft::InitialState::Existing(None),
         },
         advertise_peer_urls: config.advertise_peer.clone(),
     };
-    let others = join::others(config);
+    let mut options = raft_options(config, initial);
     if !blank && config.force_new_cluster {
-        return Ok(initial);
+        return Ok(options);
     }
-    let members = if blank && !joins {
+    let mut network = Network::new(config, tls);
+    network.sockets = peer;
+    if blank && config.join.is_empty() {
         let known = config.clone();
         let members = blocking(move || known.bootstrap_members(&resolve)).await;
-        members.map_err(Fault::Misconfigured)?
-    } else {
-        BTreeMap::new()
+        network.listed = Some(members.map_err(Fault::Misconfigured)?);
+    }
+    let admission = Admission {
+        mode,
+        options: &options,
+        environment: &environment(tls),
+        port: &network,
+        wait_for_disk: config.wait_for_disk,
+        init_command: &format!("{} --init", Vec::from_iter(std::env::args()).join(" ")),
     };
-    let callers = Callers::default();
-    let find = || {
-        let callers = Vec::from_iter(callers.lock().iter().cloned());
-        match blank && !joins {
-            // The flags of a cluster's first member list no others, so ask those that have connected.
-            _ if others.is_empty() && !callers.is_empty() => {
-                async move { repair::find(config, &tls.dialer, &callers).await }.boxed()
-            }
-            true => join::find_by_name(config, &tls.dialer, &members).boxed(),
-            false => repair::find(config, &tls.dialer, &others).boxed(),
+    options.initial.state = admission.identify().await?;
+    Ok(options)
+}
+
+/// `--init`: creates the cluster. It binds no address, so the member of this machine may already run and wait.
+async fn initialize(config: &Config) -> Result<(), NotStarted> {
+    if config.etcd_dirs.is_some() {
+        let reason = "--init: the data directory has etcd's data; start this member without --init";
+        return Err(Fault::WrongFiles(reason.into()).into());
+    }
+    let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
+    let options = identify(config, &tls, &[]).await?;
+    let own = admission::initialize(options, environment(&tls)).await?;
+    let (id, dir) = (own.cluster_id, config.data_dir.display());
+    kv_cli::show(&format!(
+        "Created cluster {id:x} in {dir}. Now start all members without --init.\n"
+    ));
+    Ok(())
+}
+
+fn environment(tls: &Tls) -> kv_raft::Environment {
+    kv_raft::Environment::real(Arc::new(PeerDialer::new(tls.dialer.clone())))
+}
+
+/// Returns true if this member would found a cluster by itself after a loss of its disk.
+fn founds_alone(config: &Config) -> bool {
+    let lists_others = config.discovery.is_some() || !peer_port::others(config).is_empty();
+    config.join.is_empty() && !config.existing && !lists_others
+}
+
+/// Returns when this member is alone, and an address of `--join` has another cluster.
+async fn meet_other_cluster(member: &Member, node: &Node) -> Fault {
+    let network = Network::new(&member.config, &member.tls);
+    loop {
+        tokio::time::sleep(OTHER_CLUSTER_INTERVAL).await;
+        if let Err(fault) = admission::check_alone(node, &network).await {
+            return fault;
         }
-    };
-    let settings = Settings {
-        tls: tls.peer.clone(),
-        is_essential: true,
-        ..settings(config, true, false)
-    };
-    let receive: &Receive<'_> = &|newcomer, decision| {
-        let listener = StartupListener::for_peers(&newcomer, &callers, peer, &settings);
-        async move {
-            let listener = listener.map_err(|error| error.to_string())?;
-            let state = decision.await;
-            listener.close().await;
-            state
-        }
-        .boxed()
-    };
-    let connect: Arc<dyn Connect> = Arc::new(PeerDialer::new(tls.dialer.clone()));
-    let (clock, wait) = (RealClock::new(), config.wait_for_disk);
-    let repair = repair::of(config);
-    let joining = Joining {
-        connect: &connect,
-        find: &find,
-        wait,
-        receive,
-    };
-    initial.state = if joins {
-        let locate = || join::locate(&tls.dialer, &others).boxed();
-        let state = repair.identify_or_join(&initial, &locate, &clock, joining);
-        state.await?
-    } else {
-        repair.identify(&initial, clock.wall_ms(), joining).await?
-    };
-    Ok(initial)
+    }
 }
 
 fn raft_options(config: &Config, initial: kv_raft::Initial) -> kv_raft::Options {
@@ -376,6 +399,7 @@ fn raft_options(config: &Config, initial: kv_raft::Initial) -> kv_raft::Options 
         rules: kv_raft::Rules {
             strict: config.strict_reconfig,
             max_learners: config.max_learners,
+            founds_alone: founds_alone(config),
             ..kv_raft::Rules::default()
         },
         version: VERSION.to_string(),
@@ -403,22 +427,20 @@ fn raft_options(config: &Config, initial: kv_raft::Initial) -> kv_raft::Options 
     }
 }
 
-/// Starts the member from its data directory or, if it has no data yet, as the new member that `initial` describes.
+/// Starts the member from its data directory or, if it has no data yet, as the new member that `options` describes.
 async fn start_member(
     config: &Config,
     tls: &Tls,
-    initial: kv_raft::Initial,
+    mut options: kv_raft::Options,
     threads: Threads,
 ) -> Result<Node, Fault> {
-    let dialer = PeerDialer::new(tls.dialer.clone());
-    let mut environment = kv_raft::Environment::real(Arc::new(dialer));
+    let mut environment = environment(tls);
     environment.threads = Some(threads);
     environment.fatal = Fatal::new(|fault| {
         error!(error = %fault, "stopping: this member cannot continue");
         repair::restart_after(fault);
         std::process::exit(1);
     });
-    let mut options = raft_options(config, initial);
     options.rules.verifies_clients = tls
         .client
         .as_ref()
@@ -443,7 +465,8 @@ async fn wait_for_signal_or_removal(
         node.removed().await;
         // If a new member with the same address has replaced this one, `rejoin` restarts the process and does not
         // return.
-        repair::rejoin(&member.config, &member.tls.dialer, node).await;
+        let network = Network::new(&member.config, &member.tls).with_peers_of(node);
+        repair::rejoin(node, &network).await;
     };
     tokio::select! {
         ending = signals.next() => {
@@ -456,13 +479,13 @@ async fn wait_for_signal_or_removal(
                 "the member has been permanently removed from the cluster"
             );
             warn!("data-dir used by this member must be removed");
-            if member.config.join.is_empty() && join::others(&member.config).is_empty() {
+            if founds_alone(&member.config) {
                 warn!(
                     "before you start this member again, add --join with the addresses of the other members: without \
                      data and without that flag, it founds a second, empty cluster"
                 );
             }
-            ShutdownCause::Removed
+            ShutdownCause::Done
         }
     }
 }

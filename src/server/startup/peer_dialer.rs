@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, select_ok};
-use http::{HeaderName, HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use kv_net::{Dialer, Page, Url};
 use kv_raft::{Connect, Identity, Lane, Wire};
@@ -29,9 +29,11 @@ pub(crate) const TO: HeaderName = HeaderName::from_static("x-raft-to");
 pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 /// In the response of `/members`: the IDs of the removed members, separated by commas.
 pub(crate) const REMOVED: HeaderName = HeaderName::from_static("x-kv-removed");
+/// In the same response: the number that distinguishes clusters with one ID.
+pub(crate) const INCARNATION: HeaderName = HeaderName::from_static("x-kv-incarnation");
 
 /// Timeout for connecting to another member. It allows for one lost SYN, which the kernel resends after one second.
-const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+pub(super) const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
 /// A connection for log entries fails if the other member's kernel acknowledges no bytes for this long. The timeout of a
 /// request grows with its size, up to a minute. That is too long if a firewall has silently dropped the connection.
@@ -45,8 +47,11 @@ pub(crate) const OTHER_CLUSTER: &str = "cluster ID mismatch";
 
 /// Returns the cluster ID in the headers of a peer's response.
 pub(crate) fn cluster_id(page: &Page) -> Option<u64> {
-    let id = page.headers.get(CLUSTER_ID)?;
-    u64::from_str_radix(id.to_str().ok()?, 16).ok()
+    read_id(&page.headers, CLUSTER_ID)
+}
+
+pub(crate) fn read_id(headers: &HeaderMap, name: HeaderName) -> Option<u64> {
+    u64::from_str_radix(headers.get(name)?.to_str().ok()?, 16).ok()
 }
 
 /// Opens connections to members at their last known peer URLs.

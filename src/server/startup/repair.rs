@@ -1,6 +1,6 @@
 //! Restarts the process if the member's data is damaged, or if the cluster has replaced the member.
 //!
-//! A note in the data directory tells the next process what to do: see [`kv_raft::repair`](kv_raft::repair). The data
+//! A note in the data directory tells the next process what to do: see [`kv_raft::repair`]. The data
 //! of a single-member cluster is never replaced.
 
 use std::os::unix::process::CommandExt;
@@ -8,18 +8,15 @@ use std::process::Command;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::select_ok;
 use kv_base::Fault;
-use kv_net::{Dialer, Url};
+use kv_raft::Node;
+use kv_raft::admission::PeerPort;
 use kv_raft::repair::{REMEDY, Repair};
-use kv_raft::{KnownMember, Node};
 use kv_runtime::clock::{Clock, RealClock};
 use kv_storage::disk::RealDisk;
 use kv_storage::free_space::FreeSpace;
 use tracing::{error, info, warn};
 
-use super::join;
 use super::late_disk::Directories;
 use crate::config::Config;
 
@@ -56,38 +53,13 @@ pub(crate) fn prepare(config: &Config, directories: &Directories) {
     }
 }
 
-/// Asks all other members for the member that has this member's peer URLs. Returns the first successful answer.
-pub(crate) async fn find(
-    config: &Config,
-    dialer: &Dialer,
-    others: &[Url],
-) -> Result<KnownMember, String> {
-    if others.is_empty() {
-        return Err("--initial-cluster lists no other member".into());
-    }
-    let asks = others
-        .iter()
-        .map(|url| Box::pin(join::find_by_address(config, dialer, url)));
-    select_ok(asks).await.map(|(known, _)| known)
-}
-
 /// Called when the cluster has removed this member. If a new member with the same address has replaced it, the process
 /// restarts and joins as that new member.
-pub(crate) async fn rejoin(config: &Config, dialer: &Dialer, node: &Node) {
+pub(crate) async fn rejoin(node: &Node, port: &dyn PeerPort) {
     let Some(member) = MEMBER.get() else {
         return;
     };
-    let (cluster, mut others) = (node.cluster(), join::others(config));
-    let peers = cluster
-        .members()
-        .filter(|peer| peer.id != node.identity().member_id);
-    others.extend(
-        peers
-            .flat_map(|peer| &peer.peer_ur_ls)
-            .flat_map(|url| Url::parse(url)),
-    );
-    let find = || find(config, dialer, &others).boxed();
-    if member.files.can_rejoin(node, &find).await {
+    if member.files.can_rejoin(node, port).await {
         warn!(
             "the cluster has replaced this member, probably because it was started without its disk; it moves its old \
              files aside and joins again"

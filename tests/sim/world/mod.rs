@@ -84,11 +84,14 @@ pub struct World {
     fastest: u32,
     /// Run the [`scenarios`] before the random faults.
     has_scenarios: bool,
-    /// Replace machines with `--join`, among the random faults.
+    /// Found the cluster with `--init` and `--join`, and replace machines with `--join` among the random faults.
     has_joins: bool,
     /// Print every fault, for replaying a seed.
     verbose: bool,
 }
+
+/// Part of the message that advises the first member to add `--join`.
+const NO_OTHERS: &str = "no other member is known";
 
 /// Returns the value of `--initial-cluster` for these hosts.
 fn initial_cluster(hosts: impl IntoIterator<Item = Host>) -> String {
@@ -160,6 +163,9 @@ impl World {
             records.hosts.clone_from(&hosts);
             records.last_host = hosts.len();
         });
+        if self.has_joins {
+            self.initialize(hosts[0]);
+        }
         for host in hosts {
             match self.rng.u8(..8) {
                 0 => self.schedule(0..6000, Recovery::Start(host)),
@@ -287,6 +293,17 @@ impl World {
         self.add(member);
     }
 
+    /// Gives all members `--join`, and runs `--init` on one of them.
+    fn initialize(&mut self, host: Host) {
+        self.members.values_mut().for_each(Member::use_join);
+        self.members.get_mut(&host).expect("a member").inits = true;
+        self.start(host);
+        self.members.get_mut(&host).expect("a member").inits = false;
+        while self.members[&host].computer.is_up() {
+            self.tick();
+        }
+    }
+
     /// Kills a server, and starts one with its name and `--join` at a new address. The old one returns later.
     fn replace_machine(&mut self, old: Host) {
         let host = self.recorder.with(|records| {
@@ -297,13 +314,11 @@ impl World {
         self.kill(old);
         let initial = Initial {
             name: self.members[&old].initial.name.clone(),
-            cluster: InitialCluster::parse(""),
-            state: InitialState::Existing(None),
             advertise_peer_urls: Url::parse_list(&member::url(host)).expect("a URL"),
             ..Initial::default()
         };
         let mut member = Member::new(host, self.rng.u64(..), initial);
-        member.joins = true;
+        member.use_join();
         self.add(member);
     }
 
@@ -499,6 +514,7 @@ impl World {
             member::UNKNOWN,
             member::REJECTED,
             "no other member is running",
+            NO_OTHERS,
         ];
         let excused = excused.iter().any(|excuse| reason.contains(excuse));
         let expected =
@@ -508,6 +524,9 @@ impl World {
         member.disk = member.disk.after_power_cut(self.rng.u64(..));
         if reason.contains("less than an hour ago") {
             member.delete_saved_data();
+        }
+        if reason.contains(NO_OTHERS) {
+            member.use_join();
         }
         let needs_operator = NEEDS_OPERATOR.iter().any(|phrase| reason.contains(phrase));
         let needs_operator = needs_operator && !member.forgotten.is_empty();

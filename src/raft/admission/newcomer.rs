@@ -43,12 +43,12 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use kv_api::error::ApiError;
+use kv_api::kvpb::joined::Obstacle;
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{
-    Greeting, Hello, MemberChange, PeerRequest, PeerResponse, Ping, ReadIndex, Refusal,
+    Greeting, Hello, Join, MemberChange, PeerRequest, PeerResponse, Ping, ReadIndex, Refusal,
 };
 use kv_base::Fault;
 use kv_net::Url;
@@ -58,10 +58,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::initial::{Initial, InitialState};
+use super::decide::OTHER_TOKEN;
+use super::{KnownMember, PeerPort, REMOVED, Reply};
 use crate::identity::Identity;
 use crate::peers::link::{Answer, Ask, ask_once};
 use crate::peers::wire::{Connect, Frames, Lane, Wire, send, write_frame};
+use crate::start::initial::{Initial, InitialState};
 
 /// The timeout for one response from another member.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -90,11 +92,6 @@ pub(crate) const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a running cluster may take to admit a member.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The message of a founder that meets a running cluster with another token.
-pub(crate) const OTHER_TOKEN: &str = "cluster ID mismatch: a running cluster was founded with another --initial-cluster-token \
-    or --initial-cluster, so this member does not join it. If this member belongs to that cluster, correct these flags, \
-    or start it with --initial-cluster-state=existing and an empty data directory";
-
 /// A member without a log.
 pub struct Newcomer {
     own: Identity,
@@ -114,24 +111,6 @@ pub struct Newcomer {
     /// Cancelled once it is decided how this member starts.
     pub(crate) decided: CancellationToken,
 }
-
-/// This member's identity and the membership, as reported by the other members.
-#[derive(Clone, Debug)]
-pub struct KnownMember {
-    pub own: Identity,
-    /// The IDs and peer URLs of all members, including this one.
-    pub members: Vec<(u64, Vec<String>)>,
-    /// True if this member has served clients before.
-    pub has_run: bool,
-    /// The IDs of all members that the cluster has removed.
-    pub removed: Vec<u64>,
-    /// True if the other voters are a majority without this member.
-    pub dispensable: bool,
-}
-
-/// Asks the other members under which identity they know this member.
-pub(crate) type Find<'a> =
-    dyn Fn() -> BoxFuture<'a, Result<KnownMember, String>> + Send + Sync + 'a;
 
 /// The cluster's response to a member that asks to start.
 pub(crate) enum Verdict {
@@ -285,7 +264,7 @@ impl Newcomer {
     /// certain which of the two applies.
     ///
     /// Returns `Existing(None)` if the cluster runs and this member needs a new identity: see [`Newcomer::join`].
-    pub(crate) async fn found(&self, find: &Find<'_>) -> Result<InitialState, String> {
+    pub(crate) async fn found(&self, port: &dyn PeerPort) -> Result<InitialState, String> {
         let _decided = self.decided.drop_guard_ref();
         let start = Instant::now();
         let mut log_at = start + LOG_INTERVAL;
@@ -350,7 +329,7 @@ impl Newcomer {
                         continue;
                     }
                     // The flags describe another ID if the cluster was restored, or was founded by other members.
-                    match find().await {
+                    match port.find().await {
                         Ok(known) if known.own.cluster_id != self.own.cluster_id && self.has_token_of(&known) => {
                             return Ok(InitialState::Existing(None));
                         }
@@ -361,11 +340,6 @@ impl Newcomer {
                 }
             }
         }
-    }
-
-    /// The peer URLs of the other members, for messages.
-    pub(crate) fn other_urls(&self) -> String {
-        self.urls_of(&self.others)
     }
 
     fn urls_of(&self, ids: &BTreeSet<u64>) -> String {
@@ -424,7 +398,7 @@ impl Newcomer {
         answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    pub(crate) fn ask_all(
+    fn ask_all(
         &self,
         own: Identity,
         lane: Lane,
@@ -442,7 +416,7 @@ impl Newcomer {
     pub(crate) async fn join(
         &self,
         known: KnownMember,
-        find: &Find<'_>,
+        port: &dyn PeerPort,
         mut wait: Duration,
     ) -> Result<InitialState, String> {
         let _decided = self.decided.drop_guard_ref();
@@ -475,7 +449,7 @@ impl Newcomer {
                             }
                             return Ok(InitialState::Existing(Some(identity)));
                         }
-                        Verdict::Gone => removed_message(),
+                        Verdict::Gone => REMOVED.into(),
                         Verdict::KnownMember => {
                             format!("member {:x} is still in the cluster", own.member_id)
                         }
@@ -494,7 +468,7 @@ impl Newcomer {
                 warn!(reason, "cannot join the cluster yet; trying again");
             }
             sleep((start.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE)).await;
-            known = find().await;
+            known = port.find().await;
         }
     }
 
@@ -542,6 +516,43 @@ impl Newcomer {
         Verdict::Open(reason)
     }
 
+    /// Asks the leader to add this member. Sends the request to all members, because the leader is unknown.
+    pub(super) async fn ask_to_join(&self, join: Join) -> Reply {
+        let mut answers = self.ask_all(self.own, Lane::Control, Ask::Join(join));
+        let (mut from_leader, mut failures) = (None, Vec::new());
+        while let Some(answer) = answers.next().await {
+            match answer {
+                Ok(Answer::Joined(joined)) if joined.obstacle.is_none() => {
+                    info!(
+                        "cluster-id" = format!("{:x}", self.own.cluster_id),
+                        "local-member-id" = format!("{:x}", self.own.member_id),
+                        "this member has joined the cluster and receives all data from the other members"
+                    );
+                    return Reply::Admitted(self.own);
+                }
+                // Wait for the other responses: this one may be from a deposed leader.
+                Ok(Answer::Joined(joined)) => from_leader = joined.obstacle,
+                Ok(Answer::Refusal(refusal)) if refusal.removed => {
+                    let reason =
+                        "the cluster has removed this member while it joined; start it again";
+                    return Reply::Refused(reason.into());
+                }
+                Ok(Answer::Refusal(refusal)) => failures.push(refusal.reason),
+                Ok(_) => failures.push("unexpected response".into()),
+                Err(error) => failures.push(error.to_string()),
+            }
+        }
+        match from_leader {
+            Some(Obstacle::Rejected(reason)) => Reply::Refused(reason),
+            Some(Obstacle::Wait(reason)) => Reply::Later(reason),
+            None => Reply::Later(format!(
+                "no leader answers ({}); a majority of the members must run, and this member must reach {}",
+                failures.join("; "),
+                self.urls_of(&self.others)
+            )),
+        }
+    }
+
     /// Returns true if another member rejects `member`, because it was removed or belongs to a different cluster.
     pub(crate) async fn is_rejected(&self, member: Identity) -> bool {
         // Send a ping instead of a greeting: a waiting founder would count the sender of a greeting as another founder.
@@ -584,9 +595,4 @@ pub(crate) async fn wait_for_disk(id: u64, wait: Duration) {
          within {wait:?}, it continues with that; otherwise it gets a new ID and receives all data from the other members"
     );
     sleep(wait).await;
-}
-
-/// etcd's message to a removed member.
-pub(crate) fn removed_message() -> String {
-    "the member has been permanently removed from the cluster".into()
 }

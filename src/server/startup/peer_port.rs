@@ -1,32 +1,36 @@
-//! Finds the ID of a member without data in a running cluster, by its peer URLs. The cluster then decides whether the
-//! member may start with that ID: see `raft/start/newcomer.rs`. Also finds the cluster at the addresses of `--join`.
+//! The network of a starting member: it fetches the member lists of the others, and finds this member in them.
+//! `raft/admission/decide.rs` decides what follows from the answers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
-use std::{io, iter, slice};
+use std::{io, slice};
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::future::{BoxFuture, join_all, select_ok};
 use http::StatusCode;
-use kv_api::etcdserverpb::Member;
+use kv_api::etcdserverpb::{Member, MemberUpdateRequest};
+use kv_api::kvpb::MemberChange;
+use kv_api::kvpb::member_change::Change;
+use kv_base::Fault;
 use kv_base::release::CLUSTER_VERSION;
 use kv_net::dns::resolve;
-use kv_net::{Dialer, Page, Url, tls};
-use kv_raft::repair::{Obstacle, Roster};
-use kv_raft::{Identity, KnownMember};
+use kv_net::{Bound, Dialer, Page, Settings, Url, tls};
+use kv_raft::admission::{KnownMember, Newcomer, PeerPort, Reply, Roster};
+use kv_raft::{Identity, Node};
 use kv_runtime::blocking::blocking;
 use serde::Deserialize;
 use tracing::warn;
 
 use crate::config::{Config, resolved};
+use crate::startup::addresses::settings;
+use crate::startup::listener::{Callers, StartupListener};
 use crate::startup::peer_dialer;
 use crate::tasks::version;
+use crate::tls::Tls;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The timeout for an address of `--join`. It is short, because another waiting joiner accepts connections without
-/// responding, and delays the next attempt.
+/// The timeout for an address of `--join`. A member that still loads its data accepts connections without responding.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Members = BTreeMap<String, Vec<Url>>;
@@ -71,34 +75,139 @@ pub(crate) fn others(config: &Config) -> Vec<Url> {
     others.flat_map(|(_, urls)| urls).cloned().collect()
 }
 
-/// Returns the first member list that one of the `others` sends. A rejected certificate counts only if none does.
-pub(crate) async fn locate(dialer: &Dialer, others: &[Url]) -> Result<Roster, Obstacle> {
-    if others.is_empty() {
-        let reason = "--join lists only this member; add another one, or remove the flag to create a cluster";
-        return Err(Obstacle::Rejected(reason.into()));
-    }
-    let asks = others.iter().map(|url| fetch_roster(dialer, url));
-    let mut answers: FuturesUnordered<_> = asks.collect();
-    let (mut reasons, mut rejection) = (Vec::new(), None);
-    while let Some(answer) = answers.next().await {
-        match answer {
-            Ok(roster) => return Ok(roster),
-            Err(Obstacle::Wait(reason)) => reasons.push(reason),
-            Err(rejected) => rejection = Some(rejected),
-        }
-    }
-    let reason = format!("no address of --join answers: {}", reasons.join("; "));
-    Err(rejection.unwrap_or(Obstacle::Wait(reason)))
+pub(super) struct Network<'a> {
+    config: &'a Config,
+    tls: &'a Tls,
+    /// The addresses to ask.
+    others: Vec<Url>,
+    callers: Callers,
+    /// The bound peer addresses of this member.
+    pub(super) sockets: &'a [Bound],
+    /// The members of `--initial-cluster`, if this member has neither data nor `--join`.
+    pub(super) listed: Option<Members>,
 }
 
-async fn fetch_roster(dialer: &Dialer, url: &Url) -> Result<Roster, Obstacle> {
-    let page = dialer.get(&url.target(), "/members", LOCATE_TIMEOUT).await;
-    let page = page.map_err(|error| obstacle(url, &error))?;
-    let Some(list) = read_members(&page).filter(|list| !list.rows.is_empty()) else {
-        return Err(Obstacle::Wait(format!(
-            "{url} sent no member list ({}): the member is still starting, or this is not its peer port",
-            page.status
-        )));
+impl<'a> Network<'a> {
+    pub(super) fn new(config: &'a Config, tls: &'a Tls) -> Network<'a> {
+        Network {
+            config,
+            tls,
+            others: others(config),
+            callers: Callers::default(),
+            sockets: &[],
+            listed: None,
+        }
+    }
+
+    /// Also asks the members that `node` knows.
+    pub(super) fn with_peers_of(mut self, node: &Node) -> Network<'a> {
+        let (cluster, own) = (node.cluster(), node.identity().member_id);
+        let peers = cluster.members().filter(|peer| peer.id != own);
+        let urls = peers.flat_map(|peer| &peer.peer_ur_ls);
+        self.others.extend(urls.flat_map(|url| Url::parse(url)));
+        self
+    }
+
+    /// Fails if `--host` is not the address at which the other members try to reach this one. A member without others
+    /// just stores its new address.
+    pub(super) async fn check_host(self, node: &Node) -> Result<(), Fault> {
+        let (config, cluster, id) = (self.config, node.cluster(), node.identity().member_id);
+        let urls = Vec::from_iter(config.advertise_peer.iter().map(Url::to_string));
+        let Some(own) = cluster
+            .member(id)
+            .filter(|own| config.is_host_advertised && own.peer_ur_ls != urls)
+        else {
+            return Ok(());
+        };
+        let (old, new) = (own.peer_ur_ls.clone(), urls.clone());
+        if !blocking(move || resolve_all(&old, resolve).is_disjoint(&resolve_all(&new, resolve)))
+            .await
+        {
+            return Ok(());
+        }
+        if node.is_alone() {
+            let change = Some(Change::Update(MemberUpdateRequest {
+                id,
+                peer_ur_ls: urls,
+            }));
+            let changed = node.change_members(MemberChange {
+                change,
+                ..MemberChange::default()
+            });
+            return changed
+                .await
+                .map_err(|error| Fault::Stopped(error.to_string()));
+        }
+        // The update may have happened while this member was down.
+        if self.with_peers_of(node).find().await.is_ok() {
+            return Ok(());
+        }
+        let (old, new) = (own.peer_ur_ls.join(","), urls.join(","));
+        Err(Fault::Misconfigured(format!(
+            "the cluster knows this member at {old}, but --host and the TLS flags give {new}. Restore these flags, or \
+             first run this against the running cluster:  kv member update {id:x} --peer-urls={new}"
+        )))
+    }
+}
+
+impl PeerPort for Network<'_> {
+    fn clusters(&self) -> BoxFuture<'_, Vec<Reply>> {
+        let dialer = self
+            .tls
+            .dialer
+            .clone()
+            .connecting_within(peer_dialer::CONNECT_LIMIT);
+        Box::pin(join_all(
+            self.others
+                .iter()
+                .map(|url| fetch_roster(dialer.clone(), url)),
+        ))
+    }
+
+    fn find(&self) -> BoxFuture<'_, Result<KnownMember, String>> {
+        let (config, dialer) = (self.config, &self.tls.dialer);
+        let callers = Vec::from_iter(self.callers.lock().iter().cloned());
+        Box::pin(async move {
+            let found = match &self.listed {
+                Some(members) => find_by_name(config, dialer, members).await,
+                None => find_at(config, dialer, &self.others).await,
+            };
+            // The flags of a first member list no others, and `--join` may be stale. So ask those that have connected.
+            let may_lack_members = self.others.is_empty() || !config.join.is_empty();
+            if found.is_err() && may_lack_members && !callers.is_empty() {
+                return find_at(config, dialer, &callers).await;
+            }
+            found
+        })
+    }
+
+    fn listen(&self, newcomer: Option<Arc<Newcomer>>) -> Result<Box<dyn Send>, String> {
+        let settings = Settings {
+            tls: self.tls.peer.clone(),
+            is_essential: true,
+            ..settings(self.config, true, false)
+        };
+        let listener = StartupListener::for_peers(newcomer, &self.callers, self.sockets, &settings);
+        Ok(Box::new(listener.map_err(|error| error.to_string())?))
+    }
+}
+
+async fn fetch_roster(dialer: Dialer, url: &Url) -> Reply {
+    let page = match dialer.get(&url.target(), "/members", LOCATE_TIMEOUT).await {
+        Ok(page) => page,
+        Err(error) => return failure(url, &error),
+    };
+    let incarnation = peer_dialer::read_id(&page.headers, peer_dialer::INCARNATION);
+    let (Some(list), Some(incarnation @ 1..)) = (read_members(&page), incarnation) else {
+        return match page.status {
+            StatusCode::SERVICE_UNAVAILABLE => Reply::NoCluster(format!("{url} has no data")),
+            StatusCode::BAD_REQUEST if !url.is_secure() => Reply::Refused(format!(
+                "{url} requires TLS; give this member the --cluster-key-file of the others, or peer certificates"
+            )),
+            status => Reply::Later(format!(
+                "{url} sent no member list ({status}): the member is still starting, or this is not the peer port of kv"
+            )),
+        };
     };
     let members = list.rows.into_iter().map(|row| Member {
         id: row.id,
@@ -106,34 +215,42 @@ async fn fetch_roster(dialer: &Dialer, url: &Url) -> Result<Roster, Obstacle> {
         client_ur_ls: row.client_urls,
         ..Member::default()
     });
-    Ok(Roster {
+    Reply::Clusters(vec![Roster {
         cluster_id: list.cluster_id,
+        incarnation,
         members: members.collect(),
-    })
+    }])
 }
 
 /// Describes a failed request. Waiting does not help if either side has rejected a certificate.
-fn obstacle(url: &Url, error: &io::Error) -> Obstacle {
-    if tls::mismatch(error).is_some() {
-        return Obstacle::Rejected(format!("{url}: {error}"));
+fn failure(url: &Url, error: &io::Error) -> Reply {
+    match (tls::refusal(error), error.kind()) {
+        (Some(reason), _) => Reply::Refused(format!("{url}: {reason}")),
+        // A process has accepted the connection.
+        (None, io::ErrorKind::TimedOut | io::ErrorKind::InvalidData) => {
+            Reply::Later(format!("{url}: {error}"))
+        }
+        (None, _) => Reply::NoCluster(format!("{url}: {error}")),
     }
-    // With TLS 1.3, the other side rejects a certificate after the handshake. hyper reports that only as a cause.
-    let causes = iter::successors(Some(error as &dyn Error), |&error| error.source());
-    let reason = Vec::from_iter(causes.map(ToString::to_string)).join(": ");
-    let is_refused = reason.contains("remote error: tls") && reason.contains("certificate");
-    if !is_refused && tls::rejection(error).is_none() {
-        return Obstacle::Wait(format!("{url}: {reason}"));
+}
+
+/// Asks all `others` for the member that has this member's peer URLs. Returns the first successful answer.
+pub(crate) async fn find_at(
+    config: &Config,
+    dialer: &Dialer,
+    others: &[Url],
+) -> Result<KnownMember, String> {
+    if others.is_empty() {
+        return Err("the flags list no other member".into());
     }
-    let advice = if reason.contains("expired") {
-        "check the clocks of both machines, and the dates of the certificate"
-    } else {
-        "all members need peer certificates for their hosts from a CA that the others trust"
-    };
-    Obstacle::Rejected(format!("{url}: {reason}; {advice}"))
+    let asks = others
+        .iter()
+        .map(|url| Box::pin(find_by_address(config, dialer, url)));
+    select_ok(asks).await.map(|(known, _)| known)
 }
 
 /// Fetches the member list from `other`, and finds the member that has this member's peer URLs.
-pub(crate) async fn find_by_address(
+async fn find_by_address(
     config: &Config,
     dialer: &Dialer,
     other: &Url,
@@ -197,7 +314,7 @@ fn resolve_all(urls: &[String], resolve: Resolve) -> BTreeSet<String> {
 ///
 /// A new member is found by its name, and `--initial-cluster` must list exactly the members of the cluster, as in etcd. A
 /// member that has run before has lost its data, and may have an outdated list. It is found by its address.
-pub(crate) async fn find_by_name(
+async fn find_by_name(
     config: &Config,
     dialer: &Dialer,
     members: &Members,

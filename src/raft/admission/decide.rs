@@ -1,0 +1,230 @@
+//! Found, join, wait, replace or stop? [`decide`] answers from the disk, the flags and the peers' last answer.
+//!
+//! Invariants, which `tests.rs` checks for all inputs:
+//! - Only a member without files founds a cluster, and never with `--join` alone.
+//! - Files that must not be used are never opened. They stay until the leader has admitted a replacement.
+//!
+//! Nothing here reads a file, a socket or a clock. docs/internals/start.md has the same rules as a table.
+
+use super::{KnownMember, REMOVED, Roster};
+use crate::identity::Identity;
+
+/// The message of a founder that meets a running cluster with another token.
+pub(super) const OTHER_TOKEN: &str = "cluster ID mismatch: a running cluster was founded with another --initial-cluster-token \
+    or --initial-cluster, so this member does not join it. If this member belongs to that cluster, correct these flags, \
+    or start it with --initial-cluster-state=existing and an empty data directory";
+
+const HAS_DATA: &str = "--init: the data directory already has a member; start it without --init";
+
+const NO_OTHERS: &str = "no other member is known. To get the data of other members, start this member with --join, or with an \
+    --initial-cluster that lists them. To keep its own data instead, stop them, and start it once with --force-new-cluster";
+
+/// What the member's directories contain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Files {
+    Empty,
+    /// The log of a member that was admitted with this identity, but has received nothing. It does not list the others.
+    EmptyLog(Identity),
+    Data,
+    /// Data that is open, and lists no other member.
+    LoneData,
+    Damaged,
+    /// Data that lacks votes or entries which the member has acknowledged.
+    Outdated,
+    /// The data of a removed member, whose address the cluster has given to a new one.
+    Replaced,
+    /// Damaged or outdated data, less than an hour after a repair.
+    FailingDisk,
+}
+
+/// The flag that says how a member without data starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    Init,
+    Join,
+    /// The two values of `--initial-cluster-state`.
+    New,
+    Existing,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Flags {
+    pub(super) mode: Mode,
+    /// There is no `--join`, and `--initial-cluster` lists only this member.
+    pub(super) is_alone: bool,
+    /// `--initial-cluster-token` is not the default.
+    pub(super) has_own_token: bool,
+}
+
+/// The peers' answer to the last [`Question`]. A text is the reason, for the operator.
+#[derive(Clone, Debug)]
+pub enum Reply {
+    NotAsked,
+    /// No address of `--join` has a member with data.
+    NoCluster(String),
+    /// The addresses of `--join` have these different clusters. Never empty.
+    Clusters(Vec<Roster>),
+    /// The founders agree that their cluster does not exist yet.
+    NotFounded,
+    /// The founders' cluster exists, and this member needs a new identity in it.
+    Founded,
+    /// A cluster has a member at this address.
+    Listed(KnownMember),
+    /// The same, but that cluster was founded with another token.
+    OtherToken(KnownMember),
+    NotListed(String),
+    /// The member of the empty log was removed, and has no successor.
+    Removed,
+    Admitted(Identity),
+    /// There is no answer yet, or the leader cannot admit this member yet.
+    Later(String),
+    Refused(String),
+}
+
+#[derive(Debug)]
+pub(super) enum Question {
+    /// Which clusters run at the addresses of `--join`?
+    Clusters,
+    /// Does a member of `--initial-cluster` know of a running cluster?
+    Founders,
+    /// Which member does the cluster have at this address?
+    Address { retries: bool },
+    /// Has the cluster removed the member of the empty log?
+    Removal(Identity),
+    /// Does the leader add this member, in place of a dead one with its name if there is one?
+    Join(Roster),
+    /// Does the leader admit this member as the one at its address, or as its replacement?
+    Replace(KnownMember),
+}
+
+#[derive(Debug)]
+pub(super) enum Action {
+    Ask(Question),
+    /// Logs the reason, and begins again after a pause.
+    Wait(String),
+    Found,
+    /// Starts with the files as they are.
+    Resume,
+    /// Moves the files of any former identity away, and receives all data.
+    StartAs(Identity),
+    Stop(String),
+}
+
+/// Returns the next step of a starting member. The first row that matches applies.
+pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
+    use Action::*;
+    use Files::*;
+    use Mode::*;
+    use Reply::*;
+    match (files, flags.mode, reply) {
+        (Empty, Init, NotAsked) => Ask(Question::Clusters),
+        (Empty, Init, NoCluster(_)) => Found,
+        (Empty, Init, Clusters(found)) => Stop(format!(
+            "--init: a cluster already runs ({}); start this member without --init to join it",
+            describe(&found)
+        )),
+        (Empty, Init, Later(why) | Refused(why)) => Stop(format!(
+            "--init: an address of --join may have a cluster ({why}); correct or stop that process, and try again"
+        )),
+        (_, Init, _) => Stop(HAS_DATA.into()),
+
+        (LoneData, Join, Clusters(found)) => Stop(format!(
+            "this member is a cluster of its own, but --join leads to another one ({}). Its files are kept, and have the \
+             only copy of its writes. To join that cluster, move the data directory away. Otherwise correct --join",
+            describe(&found)
+        )),
+        (Data | LoneData, _, _) => Resume,
+        (FailingDisk, _, _) => {
+            Stop("it was repaired less than an hour ago, so its disk may be failing".into())
+        }
+        (_, _, Admitted(own)) => StartAs(own),
+
+        (Empty | EmptyLog(_), Join, NotAsked) => Ask(Question::Clusters),
+        (Empty | EmptyLog(_), Join, Refused(why)) => Stop(format!("cannot join: {why}")),
+        (_, _, Clusters(mut found)) if found.len() == 1 => Ask(Question::Join(found.remove(0))),
+        (_, _, Clusters(found)) => Wait(format!(
+            "--join leads to different clusters ({}); compare them with kv doctor, and stop the wrong one",
+            describe(&found)
+        )),
+        (_, _, NoCluster(why)) => Wait(format!("no address of --join answers: {why}")),
+        (_, _, Later(why)) => Wait(why),
+
+        (EmptyLog(own), _, NotAsked) => Ask(Question::Removal(own)),
+        (EmptyLog(_), _, NotListed(_)) => Resume,
+
+        (Empty, Existing, NotAsked) => Ask(Question::Address { retries: false }),
+        (Empty, New, NotAsked) => Ask(Question::Founders),
+        (Empty, New, NotFounded) => Found,
+        // A token of its own shows that a new cluster is intended. With the default token, this member may be the one
+        // that has run there: a restore can set another token, and `member update` another address.
+        (Empty, New, OtherToken(known))
+            if flags.is_alone && (flags.has_own_token || !known.has_run) =>
+        {
+            Found
+        }
+        (Empty, New, OtherToken(_)) => Stop(OTHER_TOKEN.into()),
+        (Empty, New, NotListed(why)) => Stop(format!(
+            "the cluster of this member runs already, but cannot be joined: {why}. Start this member with an \
+             --initial-cluster that lists all members which \"member list\" shows. If this is to be a new cluster, stop \
+             the members of the other one, or remove this member there with \"member remove\""
+        )),
+
+        // This data may be a cluster of its own with acknowledged writes, so the operator decides.
+        (Outdated, _, NotAsked) if flags.is_alone => Stop(NO_OTHERS.into()),
+        // The flags list no other members, so wait for them to connect.
+        (_, _, NotAsked) if flags.is_alone => Ask(Question::Founders),
+        (_, _, NotFounded) => Stop(NO_OTHERS.into()),
+        (_, _, NotAsked | Founded) => Ask(Question::Address { retries: true }),
+        (Damaged | Outdated | Replaced, _, Listed(known) | OtherToken(known))
+            if known.has_run && !known.dispensable =>
+        {
+            Stop("the other members have no quorum without it".into())
+        }
+        (_, _, Listed(known) | OtherToken(known)) => Ask(Question::Replace(known)),
+        (_, _, NotListed(why) | Refused(why)) => Stop(why),
+        (_, _, Removed) => Stop(REMOVED.into()),
+    }
+}
+
+/// Combines the replies of the addresses of `--join`. A cluster outweighs a refusal, and that outweighs a missing answer.
+pub(super) fn combine(replies: Vec<Reply>) -> Reply {
+    let (mut clusters, mut doubt, mut reasons) = (Vec::new(), None, Vec::new());
+    for reply in replies {
+        match reply {
+            Reply::Clusters(found) => clusters.extend(found),
+            Reply::NoCluster(why) => reasons.push(why),
+            Reply::Refused(_) => doubt = Some(reply),
+            _ => doubt = doubt.or(Some(reply)),
+        }
+    }
+    clusters.sort_by_key(|roster| (roster.cluster_id, roster.incarnation));
+    // A member that lags may not know the leader, so keep the members of all lists.
+    clusters.dedup_by(|next, kept| {
+        let is_same = (next.cluster_id, next.incarnation) == (kept.cluster_id, kept.incarnation);
+        if is_same {
+            next.members
+                .retain(|new| kept.members.iter().all(|old| old.id != new.id));
+            kept.members.append(&mut next.members);
+        }
+        is_same
+    });
+    if clusters.is_empty() {
+        return doubt.unwrap_or(Reply::NoCluster(reasons.join("; ")));
+    }
+    Reply::Clusters(clusters)
+}
+
+fn describe(clusters: &[Roster]) -> String {
+    let texts = clusters.iter().map(|roster| {
+        let urls = roster
+            .members
+            .iter()
+            .flat_map(|member| member.peer_ur_ls.clone());
+        format!(
+            "cluster {:x} with {}",
+            roster.cluster_id,
+            Vec::from_iter(urls).join(", ")
+        )
+    });
+    Vec::from_iter(texts).join("; ")
+}

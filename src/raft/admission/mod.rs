@@ -1,0 +1,334 @@
+//! Determines the identity under which a member starts.
+//!
+//! [`decide()`] has the rules. This file gives it the facts, and does what it says. [`newcomer`] has the
+//! requests to the other members, and `node/joins.rs` the leader's side of `--join`.
+
+mod decide;
+pub(crate) mod newcomer;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use kv_api::etcdserverpb::Member;
+use kv_api::kvpb::Join;
+use kv_base::Fault;
+use kv_net::Url;
+use tokio::time::{Instant, sleep, timeout_at};
+use tracing::{info, warn};
+
+pub(crate) use self::decide::Files;
+use self::decide::{Action, Flags, OTHER_TOKEN, Question, combine, decide};
+pub use self::decide::{Mode, Reply};
+pub use self::newcomer::Newcomer;
+use self::newcomer::{LOG_INTERVAL, MAX_PAUSE, MIN_PAUSE, wait_for_disk};
+use crate::repair::Repair;
+use crate::{Environment, Identity, Initial, InitialCluster, InitialState, Node, Options};
+
+/// etcd's message to a removed member.
+pub(crate) const REMOVED: &str = "the member has been permanently removed from the cluster";
+
+/// How long this member tries to reach another member, to ask for its own identity.
+const FIND_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause between two such attempts.
+pub(crate) const FIND_PAUSE: Duration = Duration::from_millis(500);
+
+/// What a starting member needs from the network, apart from the peer protocol.
+pub trait PeerPort: Sync {
+    /// Returns the reply of each address of `--join`: `Clusters`, `NoCluster`, `Later` or `Refused`.
+    fn clusters(&self) -> BoxFuture<'_, Vec<Reply>>;
+
+    /// Asks the other members under which identity they know this member.
+    fn find(&self) -> BoxFuture<'_, Result<KnownMember, String>>;
+
+    /// Answers on this member's peer addresses that it has no data, until the result is dropped. A `newcomer` gets the
+    /// connections of the peer protocol.
+    fn listen(&self, newcomer: Option<Arc<Newcomer>>) -> Result<Box<dyn Send>, String>;
+}
+
+/// A running cluster, as its members describe it.
+#[derive(Clone, Debug)]
+pub struct Roster {
+    pub cluster_id: u64,
+    pub incarnation: u64,
+    pub members: Vec<Member>,
+}
+
+/// This member's identity and the membership, as reported by the other members.
+#[derive(Clone, Debug)]
+pub struct KnownMember {
+    pub own: Identity,
+    /// The IDs and peer URLs of all members, including this one.
+    pub members: Vec<(u64, Vec<String>)>,
+    /// True if this member has served clients before.
+    pub has_run: bool,
+    /// The IDs of all members that the cluster has removed.
+    pub removed: Vec<u64>,
+    /// True if the other voters are a majority without this member.
+    pub dispensable: bool,
+}
+
+/// One start of a member.
+pub struct Admission<'a> {
+    pub mode: Mode,
+    pub options: &'a Options,
+    pub environment: &'a Environment,
+    pub port: &'a dyn PeerPort,
+    /// How long to wait before asking the cluster to replace this member. Its disk may only be mounted late.
+    pub wait_for_disk: Duration,
+    /// The command that creates the cluster, for the log.
+    pub init_command: &'a str,
+}
+
+impl Admission<'_> {
+    /// Returns the state for [`repair::start`](crate::repair::start). Changes no file except the note of a repair.
+    pub async fn identify(mut self) -> Result<InitialState, Fault> {
+        let (options, clock) = (self.options, &self.environment.clock);
+        let repair = Repair::new(
+            self.environment.disk.clone(),
+            &options.data_dir,
+            options.wal_dir.as_deref(),
+        );
+        let flags = Flags {
+            mode: self.mode,
+            is_alone: self.mode != Mode::Join
+                && options
+                    .initial
+                    .founders()
+                    .is_ok_and(|plan| plan.members.len() == 1),
+            has_own_token: options.initial.token != Initial::default().token,
+        };
+        // With a random ID, no other member relies on votes or entries that this one has lost. All attempts to join use
+        // the same one, so a lost response does no harm.
+        let new_id = fastrand::u64(1..u64::MAX);
+        let start = Instant::now();
+        let (mut files, mut reply, mut log_at) = (Files::Empty, Reply::NotAsked, start);
+        loop {
+            // After each pause, read the disk again: `--init` may have run beside this process.
+            if let Reply::NotAsked = reply {
+                files = repair.files(&options.initial, clock.wall_ms())?;
+            }
+            if files == Files::Empty && matches!(reply, Reply::OtherToken(_)) {
+                warn!("{OTHER_TOKEN}");
+            }
+            let has_no_cluster = matches!(reply, Reply::NoCluster(_));
+            reply = match decide(files, flags, reply) {
+                Action::Ask(question) => {
+                    let asked = self.ask(question, files, new_id).await;
+                    asked.unwrap_or_else(Reply::Refused)
+                }
+                Action::Wait(reason) => {
+                    if Instant::now() >= log_at {
+                        log_at = Instant::now() + LOG_INTERVAL;
+                        self.log_wait(&reason, has_no_cluster);
+                    }
+                    let _listener = self.port.listen(None);
+                    sleep((start.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+                    Reply::NotAsked
+                }
+                Action::Found => return Ok(InitialState::New),
+                Action::Resume => return Ok(options.initial.state),
+                Action::StartAs(own) => {
+                    if matches!(files, Files::EmptyLog(former) if former != own) {
+                        repair.report_removal(clock.wall_ms())?;
+                    }
+                    return Ok(InitialState::Existing(Some(own)));
+                }
+                Action::Stop(reason) if self.mode == Mode::Init => {
+                    return Err(Fault::CannotJoin(reason));
+                }
+                Action::Stop(reason) => return Err(Fault::CannotJoin(repair.give_up(reason)?)),
+            };
+        }
+    }
+
+    fn log_wait(&self, reason: &str, has_no_cluster: bool) {
+        if !has_no_cluster {
+            return warn!(reason, "cannot join the cluster yet; trying again");
+        }
+        warn!(
+            reason,
+            "this member has no data, and waits for its cluster. If the cluster exists, start the members that have its \
+             data. To create a new, empty one, run this once, on one machine:  {}",
+            self.init_command
+        );
+    }
+
+    async fn ask(
+        &mut self,
+        question: Question,
+        files: Files,
+        new_id: u64,
+    ) -> Result<Reply, String> {
+        let (port, connect) = (self.port, self.environment.connect.clone());
+        let state = match question {
+            Question::Clusters => {
+                let _listener = port.listen(None)?;
+                return Ok(combine(port.clusters().await));
+            }
+            Question::Address { retries } => return Ok(self.look_up(retries).await),
+            Question::Removal(own) => return Ok(self.check_removal(own).await),
+            Question::Join(roster) => return self.join(roster, files, new_id).await,
+            Question::Founders => {
+                let founder = Arc::new(self.founder().map_err(|fault| fault.to_string())?);
+                let _listener = port.listen(Some(founder.clone()))?;
+                founder.found(port).await?
+            }
+            Question::Replace(known) => {
+                if files == Files::Empty && self.mode == Mode::New {
+                    info!("the cluster runs already, so this member joins it again");
+                }
+                // Damaged data was just read from the disk, so that is mounted.
+                let wait = Some(self.wait_for_disk).filter(|_| files != Files::Damaged);
+                let joiner = Arc::new(Newcomer::joiner(&known, connect));
+                let _listener = port.listen(Some(joiner.clone()))?;
+                joiner.join(known, port, wait.unwrap_or_default()).await?
+            }
+        };
+        Ok(match state {
+            InitialState::New => Reply::NotFounded,
+            InitialState::Existing(None) => Reply::Founded,
+            InitialState::Existing(Some(own)) => Reply::Admitted(own),
+        })
+    }
+
+    fn founder(&self) -> Result<Newcomer, Fault> {
+        Newcomer::founder(&self.options.initial, self.environment.connect.clone())
+    }
+
+    async fn look_up(&self, retries: bool) -> Reply {
+        // The addresses of `--join` may be stale. The current members show theirs when they connect.
+        let _listener = (self.mode == Mode::Join).then(|| self.port.listen(None));
+        let found = if retries {
+            find_with_retries(self.port).await
+        } else {
+            self.port.find().await
+        };
+        match found {
+            Ok(known)
+                if self.mode == Mode::New
+                    && self.founder().is_ok_and(|own| !own.has_token_of(&known)) =>
+            {
+                Reply::OtherToken(known)
+            }
+            Ok(known) => Reply::Listed(known),
+            Err(reason) => Reply::NotListed(reason),
+        }
+    }
+
+    async fn check_removal(&self, own: Identity) -> Reply {
+        let (found, connect) = (self.port.find().await, self.environment.connect.clone());
+        // Another member at this address is no proof of a removal: the reporting member may not know `own` yet.
+        let others = match &found {
+            Ok(known) if known.own == own => None,
+            Ok(known) => Some(Newcomer::new(known.own, known.members.clone(), connect)),
+            Err(_) => self.founder().ok(),
+        };
+        match others {
+            Some(others) if others.is_rejected(own).await => {
+                found.map_or(Reply::Removed, Reply::Listed)
+            }
+            _ => found.map_or_else(Reply::NotListed, |_| Reply::Admitted(own)),
+        }
+    }
+
+    async fn join(
+        &mut self,
+        roster: Roster,
+        files: Files,
+        member_id: u64,
+    ) -> Result<Reply, String> {
+        let (initial, cluster_id) = (&self.options.initial, roster.cluster_id);
+        let peer_urls = Vec::from_iter(initial.advertise_peer_urls.iter().map(Url::to_string));
+        let former = roster.members.iter().find(|member| {
+            let has_run = !member.client_ur_ls.is_empty();
+            has_run && member.peer_ur_ls.iter().any(|url| peer_urls.contains(url))
+        });
+        let own = Identity {
+            cluster_id,
+            member_id,
+        };
+        let members = roster
+            .members
+            .iter()
+            .map(|member| (member.id, member.peer_ur_ls.clone()));
+        let newcomer = Arc::new(Newcomer::new(
+            own,
+            members,
+            self.environment.connect.clone(),
+        ));
+        // The leader checks that it reaches this member.
+        let _listener = self.port.listen(Some(newcomer.clone()))?;
+        let _decided = newcomer.decided.drop_guard_ref();
+        match (files, former) {
+            (Files::EmptyLog(admitted), _) if !newcomer.is_rejected(admitted).await => {
+                return Ok(Reply::Admitted(admitted));
+            }
+            (Files::Empty, Some(former)) if !self.wait_for_disk.is_zero() => {
+                wait_for_disk(former.id, std::mem::take(&mut self.wait_for_disk)).await;
+            }
+            _ => {}
+        }
+        let join = Join {
+            name: initial.name.clone(),
+            peer_urls,
+            wall_time_ms: self.environment.clock.wall_ms(),
+        };
+        Ok(newcomer.ask_to_join(join).await)
+    }
+}
+
+/// Waits until another member answers.
+async fn find_with_retries(port: &dyn PeerPort) -> Result<KnownMember, String> {
+    let until = Instant::now() + FIND_TIMEOUT;
+    let mut found = Err("the other members do not answer".into());
+    while let Ok(answer) = timeout_at(until, port.find()).await {
+        found = answer;
+        if found.is_ok() || Instant::now() + FIND_PAUSE >= until {
+            break;
+        }
+        sleep(FIND_PAUSE).await;
+    }
+    found
+}
+
+/// `--init`: writes the files of a new cluster with this member alone. Call it only after [`Admission::identify`].
+pub async fn initialize(mut options: Options, environment: Environment) -> Result<Identity, Fault> {
+    let initial = &mut options.initial;
+    let urls = initial
+        .advertise_peer_urls
+        .iter()
+        .map(|url| format!("{}={url}", initial.name));
+    initial.cluster = InitialCluster::parse(&Vec::from_iter(urls).join(","));
+    // The IDs follow from the token. A second cluster at the same address must get other ones.
+    (initial.state, initial.token) = (InitialState::New, fastrand::u64(..).to_string());
+    let node = Node::start(options, environment).await?;
+    let founded = node.founded().await.then(|| node.identity());
+    node.shutdown().await;
+    founded.ok_or_else(|| Fault::Stopped("--init: cannot write the log".into()))
+}
+
+/// Fails if this member is the only one of its cluster, and an address of `--join` has another cluster.
+pub async fn check_alone(node: &Node, port: &dyn PeerPort) -> Result<(), Fault> {
+    if !node.is_alone() || !node.founded().await {
+        return Ok(());
+    }
+    let (mut replies, cluster) = (port.clusters().await, node.cluster());
+    // With `--force-new-cluster`, the operator has chosen this member's data over that of its former peers.
+    let is_own = |roster: &Roster| {
+        roster.cluster_id == node.identity().cluster_id
+            && (roster.incarnation == cluster.incarnation() || cluster.is_forced())
+    };
+    replies.retain(|reply| !matches!(reply, Reply::Clusters(found) if found.iter().all(is_own)));
+    let flags = Flags {
+        mode: Mode::Join,
+        is_alone: false,
+        has_own_token: false,
+    };
+    match decide(Files::LoneData, flags, combine(replies)) {
+        Action::Stop(reason) => Err(Fault::CannotJoin(reason)),
+        _ => Ok(()),
+    }
+}

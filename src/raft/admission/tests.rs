@@ -1,0 +1,167 @@
+//! The table in docs/internals/start.md is the specification of `decide`. These tests run its rows.
+
+use super::*;
+
+const OWN: Identity = Identity {
+    cluster_id: 1,
+    member_id: 2,
+};
+
+const FILES: [(&str, Files); 8] = [
+    ("empty", Files::Empty),
+    ("empty log", Files::EmptyLog(OWN)),
+    ("data", Files::Data),
+    ("lone data", Files::LoneData),
+    ("damaged", Files::Damaged),
+    ("outdated", Files::Outdated),
+    ("replaced", Files::Replaced),
+    ("failing", Files::FailingDisk),
+];
+
+fn flags() -> [(&'static str, Flags); 6] {
+    let flags = |mode, is_alone, has_own_token| Flags {
+        mode,
+        is_alone,
+        has_own_token,
+    };
+    [
+        ("init", flags(Mode::Init, false, false)),
+        ("join", flags(Mode::Join, false, false)),
+        ("new", flags(Mode::New, false, false)),
+        ("existing", flags(Mode::Existing, false, false)),
+        ("alone", flags(Mode::New, true, false)),
+        ("alone with token", flags(Mode::New, true, true)),
+    ]
+}
+
+fn replies() -> Vec<(&'static str, Reply)> {
+    let cluster = |incarnation| {
+        Reply::Clusters(vec![Roster {
+            cluster_id: 1,
+            incarnation,
+            members: Vec::new(),
+        }])
+    };
+    let known = |has_run, dispensable| KnownMember {
+        own: OWN,
+        members: Vec::new(),
+        has_run,
+        removed: Vec::new(),
+        dispensable,
+    };
+    let [none, later, refused] =
+        [Reply::NoCluster, Reply::Later, Reply::Refused].map(|reply| reply(String::new()));
+    vec![
+        ("not asked", Reply::NotAsked),
+        ("no cluster", combine(vec![none.clone(), none.clone()])),
+        (
+            "a cluster",
+            combine(vec![cluster(1), refused.clone(), cluster(1)]),
+        ),
+        (
+            "two clusters",
+            combine(vec![cluster(1), cluster(2), cluster(1)]),
+        ),
+        ("later", combine(vec![later.clone(), none])),
+        ("refused", combine(vec![refused, later])),
+        ("not founded", Reply::NotFounded),
+        ("founded", Reply::Founded),
+        ("listed", Reply::Listed(known(true, true))),
+        ("needed for quorum", Reply::Listed(known(true, false))),
+        ("other token", Reply::OtherToken(known(true, true))),
+        (
+            "other token and never ran",
+            Reply::OtherToken(known(false, true)),
+        ),
+        ("not listed", Reply::NotListed(String::new())),
+        ("removed", Reply::Removed),
+        ("admitted", Reply::Admitted(OWN)),
+    ]
+}
+
+fn name(action: Action) -> &'static str {
+    match action {
+        Action::Ask(Question::Clusters) => "ask the addresses",
+        Action::Ask(Question::Founders) => "ask the founders",
+        Action::Ask(Question::Address { .. } | Question::Removal(_)) => "ask for the member list",
+        Action::Ask(Question::Join(_)) => "ask to join",
+        Action::Ask(Question::Replace(_)) => "ask to replace",
+        Action::Wait(_) => "wait",
+        Action::Found => "**found**",
+        Action::Resume => "start",
+        Action::StartAs(_) => "start and receive all data",
+        Action::Stop(_) => "stop",
+    }
+}
+
+/// Returns the values that a cell names: a list, `any`, or `any but` and a name.
+fn select<T: Clone>(all: &[(&str, T)], cell: &str) -> Vec<T> {
+    let named = |wanted: &str| {
+        all.iter()
+            .position(|(name, _)| *name == wanted)
+            .expect(wanted)
+    };
+    let positions = match cell.strip_prefix("any but ") {
+        Some(except) => Vec::from_iter((0..all.len()).filter(|at| *at != named(except))),
+        None if cell == "any" => Vec::from_iter(0..all.len()),
+        None => Vec::from_iter(cell.split(", ").map(named)),
+    };
+    Vec::from_iter(positions.into_iter().map(|at| all[at].1.clone()))
+}
+
+/// Calls `check` with each combination that the three cells name, and its action.
+fn each(cells: [&str; 3], check: impl Fn(Files, Mode, &Reply, &str)) {
+    for files in select(&FILES, cells[0]) {
+        for flags in select(&flags(), cells[1]) {
+            for reply in select(&replies(), cells[2]) {
+                check(
+                    files,
+                    flags.mode,
+                    &reply,
+                    name(decide(files, flags, reply.clone())),
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn member_starts_as_the_books_table_says() {
+    let page = std::fs::read_to_string("../../docs/internals/start.md").expect("the page");
+    let rows = Vec::from_iter(page.lines().filter(|line| line.starts_with('|')).skip(2));
+    assert!(rows.len() > 20, "the table is missing");
+    for row in rows {
+        let cells = Vec::from_iter(row.split('|').map(str::trim));
+        each(
+            [cells[1], cells[2], cells[3]],
+            |files, mode, reply, action| {
+                assert_eq!(action, cells[4], "{row}: {files:?}, {mode:?}, {reply:?}");
+            },
+        );
+    }
+}
+
+#[test]
+fn no_answer_founds_a_cluster_with_join_or_over_files() {
+    each(["any"; 3], |files, mode, reply, action| {
+        let may_found = files == Files::Empty && matches!(mode, Mode::Init | Mode::New);
+        assert!(
+            may_found || action != name(Action::Found),
+            "{files:?}, {mode:?}, {reply:?}"
+        );
+    });
+}
+
+#[test]
+fn no_answer_opens_unusable_files() {
+    each(
+        ["damaged, outdated, replaced, failing", "any", "any"],
+        |files, mode, reply, action| {
+            assert_ne!(
+                action,
+                name(Action::Resume),
+                "{files:?}, {mode:?}, {reply:?}"
+            );
+        },
+    );
+}
