@@ -332,3 +332,37 @@ fn local_cluster_page_works() {
         until grep -q Ready: up.log; do sleep 0.1; done";
     run_page(&read("docs/start/local-cluster.md"), first);
 }
+
+#[test]
+#[ignore = "full set: needs user namespaces"]
+fn changed_host_is_an_error_until_the_member_is_updated() {
+    let page = r#"
+    $ member() { exec kv server --name=$1 --host=127.0.0.$2 --join=127.0.0.1 $3 2>$1.log; }
+    $ (member a 9 --init)
+    Created cluster …
+    $ member a 1 &
+    $ kv member list | cut -d, -f3,4
+     a, http://127.0.0.1:2380
+    $ member b 2 &
+    $ member c 3 &
+    $ for name in b c; do until grep -qs 'ready to serve' $name.log; do sleep 0.1; done; done
+    $ kill $!; wait $!; (member c 4) || $(grep -o 'kv member update [^"]*' c.log)
+    Member … updated in cluster …
+    $ member c 4 &
+    $ kv put greeting hello --endpoints=127.0.0.4:2379
+    OK"#;
+    run_page(page, LONG_TIMEOUTS);
+}
+
+#[test]
+#[ignore = "full set: needs user namespaces"]
+fn force_new_cluster_works_beside_a_configuration_file() {
+    let page = "
+    $ echo 'name: a' >kv.yaml; kv server --config-file=kv.yaml 2>a.log &
+    $ kv member add b --peer-urls=http://127.0.0.2:2380 --learner | grep -c added
+    1
+    $ kill $!; wait; kv server --config-file=kv.yaml --force-new-cluster 2>a.log &
+    $ kv member list | wc -l
+    1";
+    run_page(page, LONG_TIMEOUTS);
+}

@@ -16,9 +16,11 @@ use tonic::transport::Channel;
 
 use crate::harness::client::TIMEOUT;
 use crate::harness::cluster::{count, leader, member_id, put, same_everywhere};
+use crate::harness::files::files_below;
+use crate::harness::shell::{run, text};
 use crate::harness::tls::{Authority, files, secure};
 use crate::harness::{
-    Server, TempDir, eventually, free_port, inject_delay_async, scaled, test_seed,
+    Server, TempDir, ask_until, eventually, free_port, inject_delay_async, scaled, test_seed,
 };
 
 const JOINED: &str = "this member has joined the cluster";
@@ -28,6 +30,30 @@ const ADDED: &str = "added a member that asked to join";
 fn set_join(server: &mut Server, addresses: &str) {
     server.add_flag("--initial-cluster=".into());
     server.add_flag(format!("--join={addresses}"));
+}
+
+/// Creates a cluster with `--init`, and starts its first member.
+fn found(server: &mut Server, addresses: &str) {
+    set_join(server, addresses);
+    let output = server.init();
+    assert!(output.status.success(), "{}", text(&output));
+    server.restart();
+}
+
+/// Prepares members that all have the same `--join`.
+fn with_one_configuration(dir: &TempDir, members: usize) -> Vec<Server> {
+    let prepare = |number| Server::prepare_member(dir.path(), number, &["--wait-for-disk=0s"]);
+    let mut servers = Vec::from_iter((0..members).map(prepare));
+    let addresses = peer_urls(&servers);
+    for server in &mut servers {
+        set_join(server, &addresses);
+    }
+    servers
+}
+
+fn assert_fails(server: &mut Server, reason: &str) {
+    assert!(!server.wait_exit(TIMEOUT).success());
+    assert!(server.log().contains(reason), "{}", server.log());
 }
 
 fn peer_urls(servers: &[Server]) -> String {
@@ -77,11 +103,11 @@ async fn four_joiners_at_once_become_voters() {
         set_join(server, &addresses);
         server.spawn();
     }
-    servers[1].logged("no address of --join answers").await;
+    for joiner in &servers[1..] {
+        joiner.logged("no address of --join answers").await;
+    }
     let start = Instant::now();
-    let alone = format!("--initial-cluster=m0={}", servers[0].peer_url());
-    servers[0].add_flag(alone);
-    servers[0].restart();
+    found(&mut servers[0], &addresses);
     for joiner in &servers[1..] {
         eventually("a count", async || count(joiner).await).await;
     }
@@ -93,10 +119,9 @@ async fn four_joiners_at_once_become_voters() {
     assert!(!is_timed || start.elapsed() < Duration::from_secs(60));
     assert_members(&servers).await;
 
-    // The founder keeps its identity with `--join`, and without its data it replaces itself.
+    // The founder keeps its identity, and without its data it replaces itself.
     eventually("a put", async || put(&servers[0], "key").await).await;
     let before = member_id(&servers[0]).await.expect("an ID");
-    set_join(&mut servers[0], &addresses);
     servers[0].add_flag("--wait-for-disk=0s".into());
     servers[0].kill();
     servers[0].restart();
@@ -123,8 +148,8 @@ async fn join_with_certificates_names_each_mistake_and_changes_nothing() {
     };
     let mut founder = prepare(0, &ours, &ours);
     let address = format!("127.0.0.1:{}", founder.peer_port());
-    founder.add_flag(format!("--initial-cluster=m0=https://{address}"));
-    founder.restart();
+    founder.add_flag("--peer-cert-allowed-cn=m1,m4".into());
+    found(&mut founder, &address);
 
     let mut namesake = prepare(1, &ours, &ours);
     namesake.add_flag("--name=m0".into());
@@ -181,6 +206,24 @@ async fn write(load: Arc<Load>) {
     }
 }
 
+async fn assert_nothing_is_lost(servers: &[Server], load: &Load) {
+    let revision = eventually("a put", async || put(&servers[0], "last").await).await;
+    same_everywhere(servers, revision).await;
+    let all = eventually("the keys", async || {
+        let request = RangeRequest {
+            key: vec![0],
+            range_end: vec![0],
+            keys_only: true,
+            ..RangeRequest::default()
+        };
+        KvClient::new(servers[2].channel()).range(request).await
+    });
+    let stored = all.await.into_inner().kvs.into_iter();
+    let stored = BTreeSet::from_iter(stored.map(|kv| kv.key.to_vec()));
+    let lost = &*load.acknowledged.lock() - &stored;
+    assert!(lost.is_empty(), "{lost:?}");
+}
+
 /// Each replacement takes 30 seconds. `SCALE=60` replaces each member 20 times.
 #[tokio::test]
 #[ignore = "full set: slow"]
@@ -223,21 +266,7 @@ async fn replacements_at_new_addresses_lose_no_write() {
     }
     writer.abort();
 
-    let revision = eventually("a put", async || put(&servers[0], "last").await).await;
-    same_everywhere(&servers, revision).await;
-    let all = eventually("the keys", async || {
-        let request = RangeRequest {
-            key: vec![0],
-            range_end: vec![0],
-            keys_only: true,
-            ..RangeRequest::default()
-        };
-        KvClient::new(servers[2].channel()).range(request).await
-    });
-    let stored = all.await.into_inner().kvs.into_iter();
-    let stored = BTreeSet::from_iter(stored.map(|kv| kv.key.to_vec()));
-    let lost = &*load.acknowledged.lock() - &stored;
-    assert!(lost.is_empty(), "{lost:?}");
+    assert_nothing_is_lost(&servers, &load).await;
 
     let mut returned = replaced.expect("at least one round");
     returned.spawn();
@@ -247,27 +276,174 @@ async fn replacements_at_new_addresses_lose_no_write() {
 }
 
 #[tokio::test]
-#[ignore = "full set: slow"]
-async fn replaced_founder_is_told_to_join() {
+async fn member_that_would_found_again_accepts_no_joiner() {
     let dir = TempDir::new("join-founder");
-    let mut founder = Server::prepare_member(dir.path(), 0, &[]);
-    founder.add_flag(format!("--initial-cluster=m0={}", founder.peer_url()));
+    let mut founder = Server::start_cluster(dir.path(), 1, &[]).remove(0);
+    put(&founder, "key").await.expect("a put");
+    let (mut joiner, address) = (
+        Server::prepare_member(dir.path(), 1, &[]),
+        founder.peer_url(),
+    );
+    set_join(&mut joiner, &address);
+    joiner.spawn();
+    assert_fails(&mut joiner, "Restart that member with --join");
+
+    founder.stop();
+    set_join(&mut founder, &address);
     founder.restart();
-    let mut servers = vec![founder];
-    for number in 1..3 {
-        let mut joiner = Server::prepare_member(dir.path(), number, &[]);
-        set_join(&mut joiner, &peer_urls(&servers));
-        joiner.restart();
-        servers.push(joiner);
-        until_voter(&servers, &servers[number]).await;
+    joiner.restart();
+    assert_eq!(
+        eventually("a count", async || count(&joiner).await).await,
+        1
+    );
+}
+
+#[tokio::test]
+async fn init_creates_one_cluster_for_the_members_that_wait() {
+    let dir = TempDir::new("join-init");
+    let mut servers = with_one_configuration(&dir, 2);
+    let refusal = |server: &Server| {
+        let output = server.init();
+        assert!(!output.status.success());
+        text(&output)
+    };
+    servers[0].spawn();
+    servers[0].logged(" --init").await;
+    assert!(servers[0].init().status.success());
+    eventually("a put", async || put(&servers[0], "key").await).await;
+    assert!(refusal(&servers[0]).contains("already has a member"));
+    assert!(refusal(&servers[1]).contains("a cluster already runs"));
+    assert!(!servers[1].data_dir().exists());
+}
+
+#[tokio::test]
+async fn lone_member_beside_another_cluster_stops_and_keeps_its_files() {
+    let dir = TempDir::new("join-lone");
+    let mut servers = with_one_configuration(&dir, 2);
+    let [lone, other] = &mut servers[..] else {
+        panic!("two members");
+    };
+    assert!(lone.init().status.success() && other.init().status.success());
+    lone.restart();
+    put(lone, "key").await.expect("a put");
+    set_join(other, &other.peer_url());
+    other.restart();
+    assert_fails(lone, "--join leads to another one");
+    lone.spawn();
+    assert_fails(lone, "--join leads to another one");
+    assert!(!lone.log().contains("ready to serve"));
+
+    other.kill();
+    lone.restart();
+    assert_eq!(count(lone).await.expect("a count"), 1);
+}
+
+/// The power fails, and each subset of the members loses its disk. `SCALE` repeats that, with other orders of the starts.
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn no_loss_of_disks_creates_a_second_cluster() {
+    let mut rng = Rng::with_seed(test_seed());
+    for subset in (0..8_u8).cycle().take(7 + scaled(1) as usize) {
+        let dir = TempDir::new("join-wipes");
+        let mut servers = with_one_configuration(&dir, 3);
+        assert!(servers[0].init().status.success());
+        let load = Arc::new(Load::default());
+        *load.channels.lock() = servers.iter().map(Server::channel).collect();
+        let writer = tokio::spawn(write(load.clone()));
+        servers.iter_mut().for_each(Server::restart);
+        for joiner in &servers[1..] {
+            until_voter(&servers, joiner).await;
+        }
+        eventually("a write", async || !load.acknowledged.lock().is_empty()).await;
+        servers.iter_mut().for_each(Server::kill);
+
+        let is_wiped = |at: &usize| subset >> at & 1 == 1;
+        let away = |server: &Server| server.data_dir().with_extension("away");
+        let mut order = [0, 1, 2];
+        rng.shuffle(&mut order);
+        println!("wiped: {subset:03b}, order: {order:?}");
+        for at in order {
+            if is_wiped(&at) {
+                fs::rename(servers[at].data_dir(), away(&servers[at])).expect("a directory");
+            }
+            servers[at].spawn();
+            // Longer than a founder waits for other members.
+            inject_delay_async(Duration::from_secs(1)).await;
+        }
+        if subset.count_ones() > 1 {
+            // There is no quorum until the disks return. The writes of a second cluster would then be missing.
+            for at in (0..3).filter(is_wiped) {
+                servers[at].kill();
+                assert!(!servers[at].data_dir().exists(), "m{at} has started");
+            }
+            for at in (0..3).filter(is_wiped) {
+                fs::rename(away(&servers[at]), servers[at].data_dir()).expect("a directory");
+                servers[at].spawn();
+            }
+        }
+        for server in &servers {
+            eventually("a count", async || count(server).await).await;
+        }
+        writer.abort();
+        assert_nothing_is_lost(&servers, &load).await;
     }
-    let mut founder = servers.remove(0);
-    founder.kill();
-    let mut new = Server::prepare_member(dir.path(), 3, &[]);
-    new.add_flag("--name=m0".into());
-    set_join(&mut new, &peer_urls(&servers));
-    new.restart();
-    founder.spawn();
-    founder.wait_exit(TIMEOUT);
-    assert!(founder.log().contains("add --join"), "{}", founder.log());
+}
+
+#[tokio::test]
+async fn stale_join_does_not_prevent_a_repair() {
+    let dir = TempDir::new("join-stale");
+    let mut servers = Server::start_cluster(dir.path(), 3, &[]);
+    let revision = eventually("a put", async || put(&servers[0], "key").await).await;
+    servers[2].stop();
+    for file in files_below(&servers[2].data_dir().join("member/wal")) {
+        if file.extension().is_some_and(|extension| extension == "wal") {
+            fs::remove_file(file).expect("a file");
+        }
+    }
+    set_join(&mut servers[2], &format!("127.0.0.1:{}", free_port()));
+    servers[2].restart();
+    same_everywhere(&servers, revision).await;
+}
+
+#[tokio::test]
+async fn clients_certificate_from_a_shared_ca_needs_member_add() {
+    let (dir, ca) = (TempDir::new("join-client"), Authority::new("shared"));
+    let [mut founder, mut alice] = [(0, "m0"), (1, "alice")].map(|(number, name)| {
+        let mut server = Server::prepare_member(dir.path(), number, &[]);
+        secure(&mut server, &files(dir.path(), name, &ca, &ca));
+        server
+    });
+    let address = format!("127.0.0.1:{}", founder.peer_port());
+    found(&mut founder, &address);
+    set_join(&mut alice, &address);
+    alice.spawn();
+    let advice = format!(
+        "kv member add m1 --peer-urls=https://127.0.0.1:{}",
+        alice.peer_port()
+    );
+    assert_fails(&mut alice, &advice);
+    let is_logged = |message: &str| {
+        let parts = [message, "MemberJoin", r#""certificate":"alice""#];
+        founder
+            .log()
+            .lines()
+            .any(|line| parts.iter().all(|part| line.contains(part)))
+    };
+    eventually("a denial", async || is_logged("denied a request")).await;
+
+    let as_operator = |command: &str| {
+        let (dir, port) = (dir.path().display(), founder.client_port());
+        let flags = "--cacert=m0.ca --cert=m0.crt --key=m0.key --command-timeout=60s";
+        text(&run(
+            &format!("cd {dir}; {command} --endpoints=127.0.0.1:{port} {flags}"),
+            false,
+        ))
+    };
+    ask_until(
+        || as_operator("kv doctor -w json"),
+        |report| report.contains("shared-ca"),
+    );
+    assert!(as_operator(&advice).contains("added"));
+    alice.restart();
+    eventually("a join", async || is_logged("administrative request")).await;
 }

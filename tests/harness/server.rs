@@ -183,6 +183,16 @@ impl Server {
         }
     }
 
+    /// Runs the member's command with `--init`, also beside the running member.
+    pub fn init(&self) -> std::process::Output {
+        let mut command = Command::new(binary());
+        command
+            .args(["server", "--init"])
+            .args(self.flags())
+            .args(&self.args);
+        command.output().expect("the program runs")
+    }
+
     /// Starts the process and does not wait.
     pub fn spawn(&mut self) {
         assert!(self.process.is_none(), "already running");

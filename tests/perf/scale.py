@@ -94,6 +94,11 @@ def much_data(trial):
         trial.record("bytes", keys * LARGE_VALUE)
         if keys < last or fits < wanted:
             trial.record("limit.time" if keys < last else "limit.disk", keys)
+        # Only a member with --join accepts joiners.
+        first.stop()
+        first.cluster = []
+        first.extra += [f"--join={first.peer_url}", "--name=first"]
+        first.start()
         trial.wait_for_deferred_work(first)
         second = Server(trial.spec, trial.directory(), [*flags, f"--join={first.peer_url}"], name="second")
         second.cluster = []

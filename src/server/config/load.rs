@@ -62,11 +62,13 @@ pub(crate) fn configure(
     let typed = match config_file(&typed, &environment) {
         Some(path) => {
             let mut file = from_file(&path)?;
-            // These two are commands for one start, so they do not belong into the file.
+            // These two are commands for one start, so they do not belong in the file. etcd ignores the second, and an
+            // old service may still have it.
             for name in ["init", "force-new-cluster"] {
+                let is_ignored = name != "init" && voice == Voice::Etcd;
                 file.replace(
                     name,
-                    flags::Value::Bool(typed.bool(name) || file.bool(name)),
+                    flags::Value::Bool(typed.bool(name) && !is_ignored || file.bool(name)),
                 );
             }
             file
