@@ -91,8 +91,13 @@ impl FreeSpace {
 
     /// Returns true if the disk of the data directory is low now, without counting buffered bytes. Blocks.
     pub fn is_data_disk_low(&self) -> bool {
+        !self.fits(0)
+    }
+
+    /// Returns true if the data directory can grow by `bytes` before its disk is low. Blocks.
+    pub fn fits(&self, bytes: u64) -> bool {
         let data = self.free_in(&self.data);
-        data.is_some_and(|(free, size)| free < low(size))
+        data.is_none_or(|(free, size)| free >= bytes + low(size))
     }
 
     /// Frees the reserve if a disk is low. Returns a directory whose disk still lacks the space for a start. Blocks.

@@ -21,8 +21,12 @@ use kv_api::mvccpb::KeyValue;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::harness::cluster::same_everywhere;
 use crate::harness::files::files_below;
-use crate::harness::{Server, TempDir, block_on, eventually, scaled, test_seed};
+use crate::harness::shell::Fixture;
+use crate::harness::{
+    Server, TempDir, block_on, eventually, inject_delay_async, scaled, test_seed,
+};
 
 const KEYS: usize = 150;
 const WRITES: usize = 1500;
@@ -185,7 +189,7 @@ fn flipped_bits_are_never_served() {
 }
 
 /// Writes a checkpoint at each stop, so that the next start does not read the records.
-const CHECKPOINTS: &[&str] = &["--index-checkpoint-records=1", "--snapshot-count=20"];
+pub(super) const CHECKPOINTS: &[&str] = &["--index-checkpoint-records=1", "--snapshot-count=20"];
 
 /// Returns random bytes, which compression leaves as they are.
 fn value_of(key: u8, bytes: usize) -> Vec<u8> {
@@ -194,7 +198,7 @@ fn value_of(key: u8, bytes: usize) -> Vec<u8> {
     value
 }
 
-async fn put(server: &Server, key: u8, bytes: usize) -> Result<(), Status> {
+pub(super) async fn put(server: &Server, key: u8, bytes: usize) -> Result<(), Status> {
     let request = PutRequest {
         key: vec![key],
         value: value_of(key, bytes),
@@ -203,7 +207,7 @@ async fn put(server: &Server, key: u8, bytes: usize) -> Result<(), Status> {
     KvClient::new(server.channel()).put(request).await.map(drop)
 }
 
-async fn get(server: &Server, key: u8) -> Result<Vec<u8>, Status> {
+pub(super) async fn get(server: &Server, key: u8) -> Result<Vec<u8>, Status> {
     let request = RangeRequest {
         key: vec![key],
         ..RangeRequest::default()
@@ -218,8 +222,12 @@ async fn damage_value(server: &mut Server) {
         put(server, key, 4000).await.expect("a put");
     }
     server.stop();
-    let part = &value_of(50, 4000)[1000..1032];
-    let files = files_below(&server.data_dir().join("member/snap"));
+    flip_value(&server.data_dir(), 50);
+}
+
+pub(super) fn flip_value(data_dir: &Path, key: u8) {
+    let part = &value_of(key, 4000)[1000..1032];
+    let files = files_below(&data_dir.join("member/snap"));
     for path in files {
         let mut bytes = fs::read(&path).expect("a readable file");
         while let Some(at) = bytes.windows(part.len()).position(|window| window == part) {
@@ -280,4 +288,25 @@ async fn damaged_record_is_repaired_once_the_others_have_a_quorum() {
     away.restart();
     let repaired = eventually("a repair", async || get(damaged, 50).await.ok()).await;
     assert_eq!(repaired, value_of(50, 4000));
+}
+
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn doctor_reports_damage_on_two_members_and_the_quorum_stays() {
+    let mut cluster = Fixture::with_flags(3, CHECKPOINTS);
+    for key in 0..100 {
+        eventually("a put", async || put(&cluster.servers[0], key, 4000).await).await;
+    }
+    same_everywhere(&cluster.servers, 101).await;
+    for (server, key) in cluster.servers.iter_mut().zip([50, 60]) {
+        server.stop();
+        flip_value(&server.data_dir(), key);
+        server.restart();
+    }
+    cluster.check(&[("kv doctor", 1, "has damaged data")]);
+    // A damaged member considers a repair each second.
+    for _ in 0..20 {
+        eventually("a put", async || put(&cluster.servers[2], 0, 1).await).await;
+        inject_delay_async(std::time::Duration::from_millis(200)).await;
+    }
 }

@@ -20,7 +20,7 @@ use kv_api::etcdserverpb::{
 use tonic::{Code, Status};
 
 use crate::harness::files::{corrupt_files, files_below};
-use crate::harness::{Server, TempDir, ask_until, block_on, wait_until};
+use crate::harness::{Server, TempDir, ask_until, block_on, eventually, wait_until};
 
 /// Puts keys `from..to` with `bytes` bytes each, until a put fails. Returns the number acknowledged, and the error.
 fn fill(server: &Server, from: usize, to: usize, bytes: usize) -> (usize, Option<Status>) {
@@ -493,4 +493,41 @@ fn read_only_data_directory_is_reported() {
     let data = format!("--data-dir={}", small.join("data").display());
     let mut server = Server::prepare(dir.path(), &[&data]).behind(disk.enter());
     assert_refused(&mut server, &["small/data", "read-only file system"]);
+}
+
+#[tokio::test]
+#[ignore = "full set: needs user namespaces"]
+async fn damaged_member_serves_on_until_a_second_copy_fits() {
+    use super::bit_flips::{CHECKPOINTS, flip_value, get, put};
+    let dir = TempDir::new("repair-space");
+    let (_disk, filler, mut small) = on_small_disk(dir.path(), 256);
+    for flag in CHECKPOINTS.iter().chain(&["--name=m0"]) {
+        small.add_flag(flag.to_string());
+    }
+    let others = (1..3).map(|number| Server::prepare_member(dir.path(), number, &[]));
+    let mut servers = Server::found([small].into_iter().chain(others).collect());
+    let small = &mut servers[0];
+    for key in 0..20 {
+        let bytes = if key == 0 { 4000 } else { 1 << 20 };
+        eventually("a put", async || put(small, key, bytes).await).await;
+    }
+    small.stop();
+    flip_value(&filler.with_file_name("data"), 0);
+    small.restart();
+    // Leave less than the data needs, but enough to run.
+    let disk = rustix::fs::statvfs(filler.with_file_name("data")).expect("a disk");
+    let free = disk.f_bavail * disk.f_frsize;
+    fs::write(&filler, vec![0; free as usize - (18 << 20)]).expect("a filler");
+
+    eventually("damage", async || {
+        get(small, 0)
+            .await
+            .is_err_and(|error| error.message().contains("damaged"))
+    })
+    .await;
+    small.logged("waits for space for a second copy").await;
+    eventually("another key", async || get(small, 1).await).await;
+    assert!(!small.log().contains("restarting this member"));
+    fs::remove_file(&filler).expect("a filler");
+    eventually("a repair", async || get(small, 0).await).await;
 }

@@ -66,7 +66,6 @@ impl Node {
                         self.campaign(&mut campaigned).await;
                     }
                     self.log_foreign();
-                    self.stop_if_damaged();
                     let others = self.others();
                     self.peers().retain(&others);
                     self.links().retain(|id| others.contains(&id) || self.peers().is_connected(id));

@@ -1,4 +1,4 @@
-//! Watches the free disk space.
+//! Watches the disk: its free space, and damage that a read has found.
 //!
 //! A member whose disk is low is unfit to lead. While it leads anyway, it rejects the commands that add data. So does a
 //! leader whose quorum needs a low disk. It raises no alarm, so writes resume as soon as there is space.
@@ -20,7 +20,9 @@ const IDLE_WAIT: Duration = Duration::from_millis(900);
 impl Node {
     pub(super) async fn watch_free_space(self) {
         let (mut was_low, mut applied) = (false, self.applied());
+        let mut has_warned = false;
         loop {
+            self.stop_if_damaged(&mut has_warned).await;
             let (space, buffered) = (self.0.free_space.clone(), self.tables().buffered());
             let low = blocking(move || space.measure(buffered).map(ToOwned::to_owned)).await;
             match (was_low, &low) {
@@ -43,6 +45,30 @@ impl Node {
                     .await
                     .ok();
             }
+        }
+    }
+
+    /// Stops this member for a repair, unless that would cost the quorum, or the new copy would not fit on the disk.
+    async fn stop_if_damaged(&self, has_warned: &mut bool) {
+        let is_dispensable = || self.other_voters_are_majority(|id| self.peers().is_fit(id));
+        let Some(damage) = self.tables().damage().filter(|_| is_dispensable()) else {
+            return;
+        };
+        let (space, bytes) = (self.0.free_space.clone(), self.tables().size());
+        if !blocking(move || space.fits(bytes)).await {
+            if !std::mem::replace(has_warned, true) {
+                warn!(
+                    "needed-bytes" = bytes,
+                    "the repair of this member waits for space for a second copy of its data. Delete other files, such \
+                     as member/snap/old.*, or enlarge the disk"
+                );
+            }
+            return;
+        }
+        // Each damaged member reports itself as unfit before it asks. So of two, at least one learns of the other.
+        self.ping_active_members().await;
+        if is_dispensable() {
+            self.end(damage);
         }
     }
 

@@ -86,15 +86,6 @@ impl Node {
         &self.0.state.tables
     }
 
-    /// Stops this member for a repair if a read has found damage, and the other members have a quorum without it.
-    pub(super) fn stop_if_damaged(&self) {
-        if let Some(damage) = self.tables().damage()
-            && self.other_voters_are_majority(|id| self.peers().is_fit(id))
-        {
-            self.end(damage);
-        }
-    }
-
     /// Returns true if a majority of the voters are other members that are connected, and pass the `test`.
     pub(super) fn other_voters_are_majority(&self, test: impl Fn(u64) -> bool) -> bool {
         let (own, peers) = (self.0.identity.member_id, &self.0.peers);

@@ -104,7 +104,10 @@ impl Installer {
         if !self.free_space.is_data_disk_low() {
             return Ok(());
         }
-        let reason = format!("not enough disk space, after receiving {} MiB", bytes >> 20);
+        let reason = format!(
+            "not enough disk space, after receiving {} MiB; a repair leaves files in member/snap/old.*",
+            bytes >> 20
+        );
         let error = io::Error::new(io::ErrorKind::StorageFull, reason);
         let fault = Fault::io("receive a database snapshot in", &self.dir, error);
         warn!(error = %fault, "cannot store a database snapshot; free disk space for a second copy of the data");

@@ -11,6 +11,9 @@ use super::addresses::NAME_ALL_MEMBERS;
 use super::{Finding, Level, each, finding, list, rounded_duration};
 use crate::doctor::cluster::{Cluster, Node, age, has_full_disk};
 
+/// Part of each error with which a member reports damage.
+const DAMAGED: &str = "damaged data";
+
 /// Returns the names of the members that have raised the alarm `kind`.
 fn alarm(cluster: &Cluster, kind: AlarmType) -> Vec<String> {
     let raised = cluster.alarms.iter().filter(|alarm| alarm.alarm() == kind);
@@ -86,11 +89,16 @@ pub(crate) fn corrupt(cluster: &Cluster) -> Vec<Finding> {
 /// Finds members that have damaged records, or whose damaged data was replaced within the last day.
 pub(crate) fn damaged(cluster: &Cluster) -> Vec<Finding> {
     each(cluster, |node, status, name| {
-        if let Some(error) = status
+        // The hash reads all data, so it can find damage that the earlier status lacks.
+        let hashes = cluster
+            .hashes
+            .iter()
+            .filter(|(id, _)| Some(*id) == node.id());
+        let mut errors = status
             .errors
             .iter()
-            .find(|error| error.contains("damaged data"))
-        {
+            .chain(hashes.filter_map(|(_, hash)| hash.as_ref().err()));
+        if let Some(error) = errors.find(|error| error.contains(DAMAGED)) {
             let problem = format!("{name} has damaged data");
             let fix = "Follow this guide:  docs/guides/damage.md";
             return Some(finding(Level::Broken, problem, error, fix));
@@ -196,6 +204,7 @@ pub(crate) fn not_compared(cluster: &Cluster) -> Vec<Finding> {
     let failed = cluster.hashes.iter();
     let failed = failed.filter_map(|(id, hash)| Some((cluster.name(*id), hash.as_ref().err()?)));
     let lines: Vec<String> = failed
+        .filter(|(_, error)| !error.contains(DAMAGED))
         .map(|(name, error)| format!("{name}: {error}"))
         .collect();
     if lines.is_empty() {
