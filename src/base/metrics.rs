@@ -251,6 +251,7 @@ table! {
 
     // Only in kv.
     CERTIFICATE_DAYS: GaugeVec = reals("kv_tls_certificate_days_left", "Days until a certificate of this member expires", &["file"]);
+    INCARNATION: IntGaugeVec = gauges("kv_cluster_incarnation", "1 for the number that tells this cluster from others with its ID", &["incarnation"]);
     KV_VERSION: IntGaugeVec = gauges("kv_version", "1 for the version of kv that runs", &["version"]);
     DISK_FREE: IntGauge = gauge("kv_disk_free_bytes", "Free space on the disk of the data or of the log, whichever has less");
     DATA_REPLACED: IntGauge = gauge("kv_damage_repaired_timestamp_seconds", "When damaged data was last replaced by that of the other members; 0 if no saved files show a repair");

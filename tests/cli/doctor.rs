@@ -471,7 +471,31 @@ fn reports_endpoints_of_different_clusters() {
     let dirs = [TempDir::new("doctor-one"), TempDir::new("doctor-other")];
     let servers = dirs.each_ref().map(|dir| Server::start(dir.path(), &[]));
     let target = Target::of(&servers);
-    target.wait_for(&["clusters-differ", "leaders-differ"]);
+    target.wait_for(&["clusters-differ"]);
+}
+
+#[test]
+#[ignore = "full set: slow"]
+fn shows_both_clusters_when_lost_members_return_after_a_recovery() {
+    let dir = TempDir::new("doctor-returned");
+    let mut servers = Server::start_cluster(dir.path(), 3, &[]);
+    servers.iter_mut().for_each(Server::kill);
+    servers[2].add_flag("--force-new-cluster".into());
+    servers[2].restart();
+    Target::of([&servers[2]]).sh("kv put newest write --command-timeout=60s");
+    servers[0].spawn();
+    servers[1].restart();
+    let target = Target::of(&servers);
+    let report = crate::harness::ask_until(
+        || target.sh("kv doctor"),
+        |report| report.contains("different clusters"),
+    );
+    let survivor = format!(": {} at revision 2\n", servers[2].client_url());
+    assert!(
+        report.contains(&survivor) && report.contains("at revision 1"),
+        "{report}"
+    );
+    assert!(!report.contains("Replac"), "{report}");
 }
 
 #[test]

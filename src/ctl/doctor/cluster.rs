@@ -175,6 +175,11 @@ impl Node {
         days.into_iter().min_by(|(_, a), (_, b)| a.total_cmp(b))
     }
 
+    /// Returns the label of a metric that has one series.
+    pub(crate) fn label(&self, metric: &str, label: &str) -> Option<String> {
+        Some(self.metrics.by_label(metric, label).pop()?.0)
+    }
+
     /// Returns the increase of a counter per second.
     pub(crate) fn rate(&self, name: &str) -> Option<f64> {
         Some((self.metrics.get(name)? - self.before.get(name)?) / SAMPLE_INTERVAL.as_secs_f64())

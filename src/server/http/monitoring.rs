@@ -135,6 +135,11 @@ fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
 fn measure(member: &Member) {
     metrics::TASKS.set(member.admin.threads().tasks() as i64);
     member.tls.measure();
+    let incarnation = format!("{:x}", member.admin.cluster().incarnation());
+    metrics::INCARNATION.reset();
+    metrics::INCARNATION
+        .with_label_values(&[&incarnation])
+        .set(1);
     let status = member.admin.status();
     metrics::PROPOSALS_COMMITTED.set(status.committed as i64);
     metrics::PROPOSALS_APPLIED.set(status.applied as i64);

@@ -1,6 +1,6 @@
 //! Rules about consensus: cluster identity, quorum, leader and elections.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kv_base::text::format_duration;
@@ -128,19 +128,39 @@ pub(crate) fn leaders_differ(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
+/// A cluster keeps its ID after `--force-new-cluster`, or if it is founded again. Only its incarnation differs then.
 pub(crate) fn clusters_differ(cluster: &Cluster) -> Vec<Finding> {
-    let ids = cluster
-        .alive()
-        .map(|(_, status)| status.header.unwrap_or_default().cluster_id);
-    let ids: BTreeSet<String> = ids.map(|id| format!("{id:x}")).collect();
-    if ids.len() < 2 {
+    let mut groups: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for node in &cluster.nodes {
+        if let Some(header) = node.status.as_ref().and_then(|status| status.header) {
+            let key = (
+                header.cluster_id,
+                node.label("kv_cluster_incarnation", "incarnation"),
+            );
+            let member = format!("{} at revision {}", node.endpoint, header.revision);
+            groups.entry(key).or_default().push(member);
+        }
+    }
+    let ids = BTreeSet::from_iter(groups.keys().map(|(id, _)| id));
+    if ids.len() < 2
+        && groups
+            .keys()
+            .flat_map(|(_, incarnation)| incarnation)
+            .count()
+            < 2
+    {
         return Vec::new();
     }
+    let lines = groups.iter().zip(1..).map(|(((id, _), members), number)| {
+        format!("cluster {number}, ID {id:x}: {}", list(members))
+    });
     vec![finding(
         Level::Broken,
         "The endpoints belong to different clusters",
-        format!("cluster IDs {}", list(&Vec::from_iter(ids))),
-        "Pass the endpoints of one cluster in --endpoints or ETCDCTL_ENDPOINTS.",
+        Vec::from_iter(lines).join("\n"),
+        "Pass the endpoints of one cluster in --endpoints or ETCDCTL_ENDPOINTS.\n\
+         If they should be one cluster, delete nothing: each may have writes that the other lacks.\n\
+         Save both, and then stop one:  kv snapshot save FILE --endpoints=URL",
     )]
 }
 
