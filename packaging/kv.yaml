@@ -20,4 +20,4 @@ quota-backend-bytes: 8589934592
 
 # To use your own certificates instead of the cluster key:
 # client-transport-security: {cert-file: server.crt, key-file: server.key, trusted-ca-file: ca.crt, client-cert-auth: true}
-# peer-transport-security: {cert-file: peer.crt, key-file: peer.key, trusted-ca-file: ca.crt, client-cert-auth: true}
+# peer-transport-security: {cert-file: peer.crt, key-file: peer.key, trusted-ca-file: peer-ca.crt, allowed-cn: [peer]}

@@ -251,6 +251,9 @@ table! {
 
     // Only in kv.
     CERTIFICATE_DAYS: GaugeVec = reals("kv_tls_certificate_days_left", "Days until a certificate of this member expires", &["file"]);
+    CLIENT_CERTIFICATE_DAYS: GaugeVec = reals("kv_tls_client_certificate_days_left", "Days until the certificate of a client expires, if that is within a month", &["name"]);
+    CLUSTER_KEY: IntGaugeVec = gauges("kv_cluster_key", "1 for the generations of the cluster key that this member trusts; the first one signs", &["generations"]);
+    SHARED_CA: IntGauge = gauge("kv_tls_shared_ca", "1 if the peer port accepted the certificates of clients when this member started");
     INCARNATION: IntGaugeVec = gauges("kv_cluster_incarnation", "1 for the number that tells this cluster from others with its ID", &["incarnation"]);
     KV_VERSION: IntGaugeVec = gauges("kv_version", "1 for the version of kv that runs", &["version"]);
     DISK_FREE: IntGauge = gauge("kv_disk_free_bytes", "Free space on the disk of the data or of the log, whichever has less");

@@ -32,6 +32,7 @@ const CONNECTION_FLAGS: &[&str] = &[
     "insecure-transport",
     "insecure-skip-tls-verify",
     "cacert",
+    "cluster-key-file",
     "cert",
     "key",
     "user",

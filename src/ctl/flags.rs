@@ -100,6 +100,10 @@ pub struct Globals {
     #[arg(long, global = true, value_name = "string", default_value = "")]
     pub key: String,
 
+    /// Connect as root with the key file of the cluster, instead of --cacert, --cert and --key
+    #[arg(long, global = true, value_name = "string", default_value = "", help_heading = OWN)]
+    pub cluster_key_file: String,
+
     /// Log in as username[:password]
     #[arg(long, global = true, value_name = "string", default_value = "")]
     pub user: String,
@@ -222,6 +226,7 @@ impl Globals {
             key: self.key.clone(),
             trusted_ca: self.cacert.clone(),
             skip_verify: self.insecure_skip_tls_verify,
+            cluster_key: tls::Issuance::for_command(&self.cluster_key_file, !self.user.is_empty()),
             // With secure discovery, the servers' certificates must be valid for the SRV domain.
             server_name: if self.insecure_discovery {
                 String::new()

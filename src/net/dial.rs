@@ -73,6 +73,12 @@ impl Dialer {
 
     /// Creates a dialer from a user's TLS flags. Also returns whether they imply TLS for addresses without a scheme.
     pub fn of_user(options: Options) -> Result<(Dialer, bool), String> {
+        if options.cluster_key.is_some() && !options.cert.is_empty() {
+            return Err(
+                "--cluster-key-file replaces --cert; remove one of them, also from the environment"
+                    .into(),
+            );
+        }
         let given = !options.is_empty() || !options.trusted_ca.is_empty();
         let asks = given || options.skip_verify;
         let dialer = Dialer::new(options);

@@ -15,8 +15,8 @@ use super::config::Config;
 
 const DAY: i64 = 24 * 3600;
 
-/// The interval between checks for expiring certificates.
-const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// The interval between checks for expiring certificates and a changed cluster key. An operator waits for the log line.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The numbers of days before a certificate expires at which a warning is logged.
 const WARNINGS: [i64; 4] = [0, 1, 7, 30];
@@ -51,6 +51,8 @@ impl Tls {
         if !peer.options.is_empty() || !peer.options.trusted_ca.is_empty() {
             dialer.check()?;
         }
+        metrics::SHARED_CA
+            .set((peer.is_used && peer.options.shares_a_ca_with(&client.options)).into());
         Ok(Tls {
             client: accept(&client, Endpoint::Client, client.is_used)?,
             metrics: accept(&client, Endpoint::Metrics, metrics)?,
@@ -75,8 +77,36 @@ impl Tls {
             .collect()
     }
 
-    /// Updates the gauges for the days until each certificate expires.
+    /// The generations of the cluster key, as in `2,1`.
+    fn generations(&self) -> Option<String> {
+        let mut ports = self
+            .client
+            .iter()
+            .chain(&self.peer)
+            .map(|port| port.generations());
+        let generations = ports.find(|generations| !generations.is_empty())?;
+        Some(Vec::from_iter(generations.iter().map(u64::to_string)).join(","))
+    }
+
+    /// Returns the clients whose certificates expire soon, with the seconds that are left.
+    fn expiring_clients(&self) -> impl Iterator<Item = (String, i64)> {
+        let clients = self.client.iter().flat_map(|port| port.expiring_clients());
+        clients.map(|(name, until)| (name, seconds_until(until)))
+    }
+
+    /// Updates the gauges for the cluster key, and for the days until each certificate expires.
     pub(crate) fn measure(&self) {
+        metrics::CLUSTER_KEY.reset();
+        if let Some(generations) = self.generations() {
+            metrics::CLUSTER_KEY
+                .with_label_values(&[&generations])
+                .set(1);
+        }
+        metrics::CLIENT_CERTIFICATE_DAYS.reset();
+        for (name, left) in self.expiring_clients() {
+            let days = metrics::CLIENT_CERTIFICATE_DAYS.with_label_values(&[&name]);
+            days.set(left as f64 / DAY as f64);
+        }
         for (path, until) in self.expiry_times() {
             let days = seconds_until(until) as f64 / DAY as f64;
             metrics::CERTIFICATE_DAYS
@@ -85,9 +115,9 @@ impl Tls {
         }
     }
 
-    /// Warns about certificates that expire soon, until `stop`.
+    /// Warns about certificates that expire soon, and logs each step of a rotation, until `stop`.
     pub(crate) async fn watch(self, stop: CancellationToken) {
-        let mut warned = HashMap::new();
+        let (mut warned, mut clients, mut logged) = (HashMap::new(), HashMap::new(), None);
         while !stop.is_cancelled() {
             let tls = self.clone();
             // Reload on a blocking thread: the files may have changed since the last handshake.
@@ -102,6 +132,26 @@ impl Tls {
                 if warned.insert(path.clone(), due) != Some(due) {
                     warn_of(&path, left, due);
                 }
+            }
+            let before = std::mem::take(&mut clients);
+            for (name, left) in self.expiring_clients() {
+                if before.get(&name) != Some(&warning(left)) {
+                    warn!(
+                        name,
+                        "days-left" = left / DAY,
+                        "the certificate of a client expires soon; issue a new one"
+                    );
+                }
+                clients.insert(name, warning(left));
+            }
+            let before = std::mem::replace(&mut logged, self.generations());
+            match logged.as_ref().filter(|_| logged != before) {
+                Some(generations) if generations.contains(',') => warn!(
+                    generations,
+                    "this member trusts two cluster keys, until it gets the file from `kv cert rotate finish`"
+                ),
+                Some(generations) => info!(generations, "loaded the cluster key"),
+                None => {}
             }
             tokio::select! {
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}

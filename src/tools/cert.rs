@@ -14,7 +14,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum, ValueHint, value
 use kv_cli::failure::Failure;
 use kv_cli::help;
 use kv_cli::voice::Voice;
-use kv_net::tls::ClusterKey;
+use kv_net::tls::{ClusterKey, is_from_client_ca, is_key_of};
 
 /// File modes.
 const SECRET: u32 = 0o600;
@@ -56,6 +56,10 @@ struct Client {
     /// Key file of the cluster
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     cluster_key_file: String,
+
+    /// Name no user: for the proxy, and for JSON clients that log in with a password
+    #[arg(long)]
+    no_user: bool,
 
     /// Days for which the certificate is valid
     #[arg(long, value_name = "N", default_value_t = 365, value_parser = value_parser!(u32).range(1..=36_500))]
@@ -135,12 +139,21 @@ impl Client {
         let path = |file: &str| self.out.join(file).display().to_string();
         let [cert, key] = ["crt", "key"].map(|extension| path(&format!("{name}.{extension}")));
         let ca = path("ca.crt");
-        if ClusterKey::read(&key).is_ok() {
+        let checks = [
+            (&ca, is_from_client_ca(&ca)),
+            (&cert, is_from_client_ca(&cert)),
+            (&key, is_key_of(&key, &cert)),
+        ];
+        if let Some((file, _)) = checks
+            .iter()
+            .find(|(file, is_own)| !is_own && Path::new(file).exists())
+        {
             return Err(format!(
-                "{key} is a cluster key file and would be overwritten; choose another name, or pass --out"
+                "{file} is not from `kv cert client`, and would be overwritten; choose another name, or pass --out"
             ));
         }
-        let files = ClusterKey::read(&self.cluster_key_file)?.issue_client(name, self.days)?;
+        let user = if self.no_user { "" } else { name };
+        let files = ClusterKey::read(&self.cluster_key_file)?.issue_client(user, self.days)?;
         fs::create_dir_all(&self.out).map_err(|error| unwritable(&self.out, &error))?;
         write(Path::new(&ca), PUBLIC, &files.ca)?;
         write(Path::new(&key), SECRET, &files.key)?;
@@ -164,9 +177,7 @@ fn unwritable(path: &Path, error: &io::Error) -> String {
 fn replace(path: &Path, mode: u32, text: &str) -> io::Result<()> {
     // Replace the target of a symbolic link, not the link.
     let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
-    let temporary = path.with_added_extension("tmp");
-    // An interrupted command may have left this file.
-    let _ = fs::remove_file(&temporary);
+    let temporary = path.with_added_extension(format!("{:x}.tmp", fastrand::u32(..)));
     let mut options = OpenOptions::new();
     let options = options.write(true).create_new(true).mode(mode);
     let mut file = options.open(&temporary)?;

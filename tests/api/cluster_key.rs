@@ -10,9 +10,12 @@ use kv_net::tls::{Issuance, Mismatch, Options, Port, mismatch};
 use kv_net::{Dialer, Url};
 
 use crate::harness::client::{TIMEOUT, put};
+use crate::harness::files::contents;
 use crate::harness::shell::{run, text};
 use crate::harness::tls::replace;
-use crate::harness::{LONG_REQUESTS, Server, TempDir, eventually, free_port, initial_cluster};
+use crate::harness::{
+    LONG_REQUESTS, Server, TempDir, ask_until, eventually, free_port, initial_cluster,
+};
 
 const ISSUE_ALICE: &str = "kv cert client alice --cluster-key-file=cluster.key";
 
@@ -82,6 +85,7 @@ fn alice(dir: &Path) -> Options {
 /// The options with which a member that has the key file `name` connects to other members.
 fn member(dir: &Path, name: &str) -> Options {
     Options::default().with_cluster_key(Issuance {
+        user: "",
         path: path(dir, name),
         port: Port::Peer,
         hosts: Vec::new(),
@@ -293,4 +297,95 @@ fn commands_never_lose_a_key_by_mistake() {
         "for step in switch switch finish; do kv cert rotate $step cluster.key; done",
     );
     assert_eq!(sh(dir, "cut -d: -f1,2 cluster.key"), "kv1:2\n");
+}
+
+#[test]
+fn cert_replaces_only_its_own_files() {
+    let dir = TempDir::new("key-foreign");
+    let dir = dir.path();
+    sh(dir, "kv cert init cluster.key");
+    let foreign_ca = crate::harness::tls::Authority::new("other").pem;
+    for (file, text) in [
+        ("alice.key", "0123abcd"),
+        ("alice.crt", &foreign_ca),
+        ("ca.crt", &foreign_ca),
+    ] {
+        sh(
+            dir,
+            &format!("rm -f alice.* ca.crt; {ISSUE_ALICE}; {ISSUE_ALICE}"),
+        );
+        fs::write(dir.join(file), text).expect("a file");
+        let before = contents(dir);
+        let error = try_sh(dir, ISSUE_ALICE).expect_err(file);
+        assert!(error.contains(&format!("{file} is not from")), "{error}");
+        assert_eq!(contents(dir), before);
+    }
+}
+
+/// Returns a shell prefix that points commands at `server`.
+fn at(server: &Server) -> String {
+    let port = server.client_port();
+    format!(
+        "export ETCDCTL_ENDPOINTS=127.0.0.1:{port} ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s;"
+    )
+}
+
+#[test]
+fn key_file_acts_as_root_unless_a_user_logs_in() {
+    let dir = TempDir::new("key-root");
+    let servers = start(dir.path(), 1, &["--bcrypt-cost=4"]);
+    let kv = |line: &str| {
+        try_sh(
+            dir.path(),
+            &format!(
+                "{} kv {line} --cluster-key-file=cluster.key",
+                at(&servers[0])
+            ),
+        )
+    };
+    for line in [
+        "user add root:a",
+        "user add bob:b",
+        "auth enable",
+        "put k v",
+        "status",
+        "bench put --total=1",
+    ] {
+        kv(line).expect(line);
+    }
+    assert!(
+        kv("get k --user=bob:b")
+            .expect_err("no role")
+            .contains("permission denied")
+    );
+}
+
+#[tokio::test]
+async fn expiring_client_and_unfinished_rotation_show_in_the_log_and_in_doctor() {
+    let dir = TempDir::new("key-life");
+    let (dir, servers) = (dir.path(), start(dir.path(), 1, &[]));
+    let doctor = format!(
+        "{} kv doctor -w json --cacert=ca.crt --cert=alice.crt --key=alice.key || true",
+        at(&servers[0])
+    );
+    let reports = || {
+        let report = sh(dir, &doctor);
+        ["single-member", "client-certificate", "key-rotation"].map(|name| report.contains(name))
+    };
+    sh(
+        dir,
+        &format!("{ISSUE_ALICE} --days=1; kv cert rotate add m0.key"),
+    );
+    ask_until(reports, |found| *found == [true; 3]);
+    servers[0]
+        .logged("the certificate of a client expires soon")
+        .await;
+    servers[0].logged("trusts two cluster keys").await;
+
+    sh(
+        dir,
+        "kv cert rotate switch m0.key; kv cert rotate finish m0.key; cp m0.key cluster.key",
+    );
+    sh(dir, ISSUE_ALICE);
+    ask_until(reports, |found| *found == [true, false, false]);
 }

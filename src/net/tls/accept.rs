@@ -14,6 +14,7 @@ use rustls::{HandshakeKind, ServerConfig};
 use tokio::time::Instant;
 use tokio_rustls::{LazyConfigAcceptor, TlsStream};
 use tracing::{debug, warn};
+use x509_parser::prelude::X509Certificate;
 
 use super::files::{Pair, Revoked};
 use super::reloading::Reloading;
@@ -24,6 +25,12 @@ use crate::stream::Stream;
 
 /// Minimum interval between log lines for rejections with the same host and reason. Members retry many times a second.
 const LOG_AGAIN_AFTER: Duration = Duration::from_secs(60);
+
+/// A month is enough time to replace the certificate of a client.
+const EXPIRES_SOON: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// Each expiring certificate is a series of a metric, and a fleet with short-lived ones has thousands.
+const MAX_EXPIRING: usize = 20;
 
 const PEER_ADVICE: &str = "the --peer-cert-file of every member must be valid, name the member's host, and be signed by \
                            a CA in the --peer-trusted-ca-file of the others";
@@ -39,6 +46,7 @@ pub struct Acceptor {
     endpoint: Endpoint,
     /// When rejections were logged, by a hash of the host and the reason.
     logged: Mutex<HashMap<u64, Instant>>,
+    expiring: Mutex<HashMap<String, SystemTime>>,
 }
 
 /// The kind of listener that an acceptor serves.
@@ -58,6 +66,7 @@ struct LoadedServer {
     until: Option<SystemTime>,
     /// See [`Options::must_renew`].
     fresh: Option<Range<SystemTime>>,
+    generations: Vec<u64>,
 }
 
 /// The result of a successful handshake.
@@ -88,6 +97,7 @@ impl Acceptor {
             options: options.clone(),
             endpoint,
             logged: Mutex::default(),
+            expiring: Mutex::default(),
         })
     }
 
@@ -98,6 +108,29 @@ impl Acceptor {
     /// When the most recently loaded certificate expires.
     pub fn until(&self) -> Option<SystemTime> {
         self.loaded.last().until
+    }
+
+    /// The generations of the cluster key that were loaded last. The first one signs.
+    pub fn generations(&self) -> Vec<u64> {
+        self.loaded.last().generations.clone()
+    }
+
+    /// When the certificates of clients expire, by name, if that is soon.
+    pub fn expiring_clients(&self) -> HashMap<String, SystemTime> {
+        let (mut expiring, now) = (self.expiring.lock(), self.options.settings.now());
+        expiring.retain(|_, until| *until > now);
+        expiring.clone()
+    }
+
+    /// Records when the certificate expires that a client has presented. A renewed certificate replaces the record.
+    fn note_expiry(&self, client: &X509Certificate<'_>) {
+        let name = verify::common_name(client).unwrap_or_else(|| client.subject().to_string());
+        let until = SystemTime::from(client.validity().not_after.to_datetime());
+        let mut expiring = self.expiring.lock();
+        expiring.remove(&name);
+        if until < self.options.settings.now() + EXPIRES_SOON && expiring.len() < MAX_EXPIRING {
+            expiring.insert(name, until);
+        }
     }
 
     /// Reloads the files if they have changed, and renews a certificate from the cluster key if that is due. Blocks.
@@ -202,6 +235,7 @@ impl Acceptor {
                 verify::check_time(&parsed, now.unwrap_or_else(UnixTime::now))
                     .map_err(io::Error::other)?;
             }
+            self.note_expiry(&parsed);
             if self.options.client_cert_auth {
                 common_name = Some(verify::common_name(&parsed).unwrap_or_default());
             }
@@ -231,15 +265,21 @@ impl LoadedServer {
             provider,
             clock,
         } = &options.settings;
-        let (pair, trusted, fresh) = match &options.cluster_key {
+        let (pair, trusted, fresh, generations) = match &options.cluster_key {
             Some(issuance) => {
                 let issued = issuance.issue(&options.settings)?;
-                (issued.pair, Some(issued.trusted), Some(issued.fresh))
+                (
+                    issued.pair,
+                    Some(issued.trusted),
+                    Some(issued.fresh),
+                    issued.generations,
+                )
             }
             None => (
                 Pair::read(&options.cert, &options.key, provider)?,
                 None,
                 None,
+                Vec::new(),
             ),
         };
         let until = pair.until();
@@ -265,6 +305,7 @@ impl LoadedServer {
             config: Arc::new(config),
             until,
             fresh,
+            generations,
         })
     }
 }

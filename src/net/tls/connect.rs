@@ -18,7 +18,7 @@ use super::errors::Mismatch;
 use super::files::Pair;
 use super::reloading::Reloading;
 use super::verify::{ServerVerifier, Trusted};
-use super::{HTTP_1, HTTP_2, Options, Settings, TIMEOUT, errors, files, threads, verify};
+use super::{HTTP_1, HTTP_2, Options, Port, Settings, TIMEOUT, errors, files, threads, verify};
 use crate::stream::Stream;
 
 /// Opens TLS connections. Reads its files on first use, because most programs never need them.
@@ -93,7 +93,11 @@ impl Connector {
             ))
         })?;
         let own = self.clone();
-        let is_member = self.options.cluster_key.is_some();
+        let is_member = self
+            .options
+            .cluster_key
+            .as_ref()
+            .is_some_and(|key| key.port == Port::Peer);
         let handshake = threads::run(async move {
             let loaded = own.loaded().map_err(io::Error::other)?;
             let config = if http2 { &loaded.http2 } else { &loaded.http1 };

@@ -22,7 +22,9 @@ use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 pub use self::accept::{Acceptor, Endpoint};
-pub use self::cluster_key::{ClientFiles, ClusterKey, Issuance, Port};
+pub use self::cluster_key::{
+    ClientFiles, ClusterKey, Issuance, Port, is_from_client_ca, is_key_of,
+};
 pub(crate) use self::connect::Connector;
 pub(crate) use self::errors::reworded;
 pub use self::errors::{Mismatch, REISSUE, mismatch, refusal, rejection};
@@ -126,6 +128,13 @@ impl Options {
     pub fn admits_only_members(&self) -> bool {
         let is_pinned = !self.allowed_cns.is_empty() || !self.allowed_hosts.is_empty();
         self.requires_certificate() && (is_pinned || self.cluster_key.is_some())
+    }
+
+    /// True if this peer listener also accepts certificates from a CA of the `clients`. Reads the files.
+    pub fn shares_a_ca_with(&self, clients: &Options) -> bool {
+        let [own, theirs] =
+            [self, clients].map(|port| files::certificates(&port.trusted_ca).unwrap_or_default());
+        !self.admits_only_members() && own.iter().any(|ca| theirs.contains(ca))
     }
 
     /// The file from which the server certificate is read or issued.

@@ -53,6 +53,15 @@ pub(super) fn derive_urls(typed: &mut FlagValues) -> bool {
         if !listening.iter().all(Url::can_be_bound) {
             listening = Vec::from_iter(url(flags.scheme(typed), "0.0.0.0", flags.number));
         }
+        // Commands on this machine connect to localhost. Members on other loopback addresses could not share it.
+        let is_remote = |url: &Url| {
+            url.host()
+                .parse()
+                .is_ok_and(|ip: IpAddr| !ip.is_loopback() && !ip.is_unspecified())
+        };
+        if flags.port == Port::Client && listening.iter().all(is_remote) {
+            listening.extend(url(flags.scheme(typed), "127.0.0.1", flags.number));
+        }
         for (name, urls) in [(flags.listen, listening), (flags.advertise, advertised)] {
             if !typed.is_explicit(name) {
                 typed.replace(name, Value::Urls(urls));
@@ -98,6 +107,7 @@ impl PortFlags {
         hosts.sort();
         hosts.dedup();
         options.with_cluster_key(Issuance {
+            user: "",
             path: typed.text("cluster-key-file").to_string(),
             port: self.port,
             hosts,
@@ -181,7 +191,7 @@ mod tests {
             ),
             (
                 "--host=fd00::1 --cluster-key-file=k",
-                "https://[fd00::1]:2379 https://[fd00::1]:2379 https://[fd00::1]:2380 https://[fd00::1]:2380",
+                "https://[fd00::1]:2379,https://127.0.0.1:2379 https://[fd00::1]:2379 https://[fd00::1]:2380 https://[fd00::1]:2380",
             ),
             (
                 "--host=b,10.0.0.1 --peer-auto-tls",

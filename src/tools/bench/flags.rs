@@ -60,6 +60,10 @@ pub(crate) struct Global {
     #[arg(long, global = true, default_value = "", hide_default_value = true)]
     cacert: String,
 
+    /// connect as root with the key file of the cluster, instead of --cacert, --cert and --key
+    #[arg(long, global = true, default_value = "", hide_default_value = true, help_heading = kv_cli::voice::OWN)]
+    cluster_key_file: String,
+
     /// identify HTTPS client using this SSL certificate file
     #[arg(long, global = true, default_value = "", hide_default_value = true)]
     cert: String,
@@ -176,6 +180,7 @@ impl Global {
             key: self.key.clone(),
             trusted_ca: self.cacert.clone(),
             skip_verify: self.insecure_skip_tls_verify,
+            cluster_key: tls::Issuance::for_command(&self.cluster_key_file, !self.user.is_empty()),
             ..tls::Options::default()
         };
         let mut endpoints = self.endpoints.clone();

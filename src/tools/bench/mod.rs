@@ -95,6 +95,7 @@ pub fn program(voice: Voice) -> clap::Command {
         ("endpoints", "ETCDCTL_ENDPOINTS"),
         ("user", "ETCDCTL_USER"),
         ("cacert", "ETCDCTL_CACERT"),
+        ("cluster_key_file", "ETCDCTL_CLUSTER_KEY_FILE"),
         ("cert", "ETCDCTL_CERT"),
         ("certificate-key", "ETCDCTL_KEY"),
     ];

@@ -323,6 +323,52 @@ pub(crate) fn certificate(cluster: &Cluster) -> Vec<Finding> {
     })
 }
 
+pub(crate) fn client_certificate(cluster: &Cluster) -> Vec<Finding> {
+    let days = |node: &Node| {
+        node.metrics
+            .by_label("kv_tls_client_certificate_days_left", "name")
+    };
+    let clients = BTreeMap::from_iter(cluster.running().flat_map(days));
+    let lines = Vec::from_iter(
+        clients
+            .iter()
+            .map(|(name, days)| format!("{name}: {days:.1} days left")),
+    );
+    let fix = "Issue a new one. A member forgets the old one when the client connects to it with the new one.";
+    let found = finding(
+        Level::Risk,
+        "The certificate of a client expires soon",
+        lines.join("\n"),
+        fix,
+    );
+    Vec::from_iter((!lines.is_empty()).then_some(found))
+}
+
+pub(crate) fn key_rotation(cluster: &Cluster) -> Vec<Finding> {
+    each(cluster, |node, _, name| {
+        let generations = node.label("kv_cluster_key", "generations")?;
+        generations.contains(',').then(|| finding(
+            Level::Risk,
+            format!("The rotation of the cluster key is not finished on {name}, so the old key is still valid"),
+            format!("it trusts the generations {generations}"),
+            "After each step of `kv cert rotate`, copy the key file to all members.",
+        ))
+    })
+}
+
+pub(crate) fn shared_ca(cluster: &Cluster) -> Vec<Finding> {
+    let sharing = cluster
+        .running()
+        .filter(|node| node.metrics.get("kv_tls_shared_ca") == Some(1.0));
+    let names = Vec::from_iter(sharing.map(|node| cluster.name_of(node)));
+    Vec::from_iter((!names.is_empty()).then(|| finding(
+        Level::Risk,
+        "The peer port accepts the certificates of clients",
+        format!("one CA signs for both ports of {}", list(&names)),
+        "Give the members a CA of their own in --peer-trusted-ca-file, or name them in --peer-cert-allowed-cn.",
+    )))
+}
+
 pub(crate) fn clock(cluster: &Cluster) -> Vec<Finding> {
     const CLOCK_SECONDS: i64 = 3;
     each(cluster, |node, _, name| {

@@ -284,6 +284,20 @@ fn each_rule_detects_its_condition() {
                 c.nodes[at].is_hidden = true;
             }
         }),
+        (&["client-certificate"], |c| {
+            show(
+                c,
+                "",
+                "kv_tls_client_certificate_days_left{name=\"alice\"} 9\n",
+            );
+        }),
+        (&["key-rotation"], |c| {
+            show(c, "", "kv_cluster_key{generations=\"2,1\"} 1\n");
+        }),
+        (&[], |c| {
+            show(c, "", "kv_cluster_key{generations=\"2\"} 1\n");
+        }),
+        (&["shared-ca"], |c| show(c, "", "kv_tls_shared_ca 1\n")),
         (&["clock"], |c| c.nodes[1].clock = Some(-60)),
         (&["certificate"], |c| {
             show(c, "", "kv_tls_certificate_days_left{side=\"client\"} 9\n");

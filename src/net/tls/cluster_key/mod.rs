@@ -22,7 +22,7 @@ use rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
 
 use super::files::Pair;
 use super::verify::Trusted;
-use super::{Settings, files};
+use super::{Settings, Summary, files};
 
 #[cfg(test)]
 mod tests;
@@ -121,10 +121,9 @@ impl ClusterKey {
         }
     }
 
-    /// Issues a certificate for `user` that is valid for `days`.
+    /// Issues a certificate for `user` that is valid for `days`. With an empty name, it names no user.
     pub fn issue_client(&self, user: &str, days: u32) -> Result<ClientFiles, String> {
-        let mut params = leaf(SystemTime::now(), days);
-        params.distinguished_name.push(DnType::CommonName, user);
+        let mut params = leaf(user, SystemTime::now(), days);
         params.extended_key_usages = vec![ClientAuth];
         let (cas, key) = (self.cas(Port::Client)?, new_key()?);
         let cert = params.signed_by(&key, &cas[0]).map_err(failure)?;
@@ -192,7 +191,20 @@ impl Line {
     }
 }
 
-/// How a member issues its own certificate for one port.
+/// Returns true if the file has only certificates that the client CA of a cluster key has signed, such as that CA itself.
+pub fn is_from_client_ca(path: &str) -> bool {
+    let certificates = files::certificates(path).unwrap_or_default();
+    let is_own =
+        |one| Summary::of(one).is_ok_and(|summary| summary.issuer.starts_with("kv client CA "));
+    !certificates.is_empty() && certificates.chunks(1).all(is_own)
+}
+
+/// Returns true if the file `key` has the private key of the certificate in the file `cert`.
+pub fn is_key_of(key: &str, cert: &str) -> bool {
+    Pair::read(cert, key, &Settings::default().provider).is_ok()
+}
+
+/// How a member or a command issues its own certificate for one port.
 #[derive(Clone, Debug)]
 pub struct Issuance {
     /// The path of the key file.
@@ -200,6 +212,8 @@ pub struct Issuance {
     pub port: Port,
     /// The names and addresses in the certificate, in addition to those of localhost.
     pub hosts: Vec<String>,
+    /// The user in the certificate. Empty for a member.
+    pub user: &'static str,
 }
 
 /// A member's certificate for one port, and the CAs that it trusts there.
@@ -208,10 +222,22 @@ pub(crate) struct Issued {
     pub(crate) trusted: Trusted,
     /// The certificate is renewed outside this period. An earlier time means that a wrong clock was corrected.
     pub(crate) fresh: Range<SystemTime>,
+    /// The generations of the trusted keys. The first one signs.
+    pub(crate) generations: Vec<u64>,
 }
 
 impl Issuance {
-    /// Reads the key file, and issues a certificate. It has no common name, so it names no user.
+    /// For a command with `--cluster-key-file`. It acts as `root`, unless it `logs_in`. `None` if the path is empty.
+    pub fn for_command(path: &str, logs_in: bool) -> Option<Issuance> {
+        (!path.is_empty()).then(|| Issuance {
+            path: path.into(),
+            port: Port::Client,
+            hosts: Vec::new(),
+            user: if logs_in { "" } else { "root" },
+        })
+    }
+
+    /// Reads the key file, and issues a certificate.
     pub(crate) fn issue(&self, settings: &Settings) -> Result<Issued, String> {
         let now = settings.now();
         let hosts = self.hosts.iter().map(|host| host.trim_end_matches('.'));
@@ -219,7 +245,7 @@ impl Issuance {
         let hosts = hosts.filter(|host| ServerName::try_from(*host).is_ok());
         let hosts = hosts.chain(["localhost", "127.0.0.1", "::1"]);
         let named = CertificateParams::new(Vec::from_iter(hosts.map(String::from)));
-        let mut params = leaf(now, MEMBER_DAYS);
+        let mut params = leaf(self.user, now, MEMBER_DAYS);
         params.subject_alt_names = named.map_err(failure)?.subject_alt_names;
         params.extended_key_usages = vec![ServerAuth, ClientAuth];
 
@@ -230,19 +256,27 @@ impl Issuance {
         Ok(Issued {
             pair: Pair::new(vec![cert.into()], secret, &settings.provider)?,
             trusted: Trusted::of(cas.iter().map(|ca| ca.der().clone()).collect())?,
+            generations: cluster_key
+                .lines
+                .iter()
+                .map(|line| line.generation)
+                .collect(),
             fresh: now..now + DAY * MEMBER_DAYS / 2,
         })
     }
 }
 
 /// Returns what the certificates of members and clients share. They are valid from yesterday, because clocks differ.
-fn leaf(now: SystemTime, days: u32) -> CertificateParams {
+fn leaf(user: &str, now: SystemTime, days: u32) -> CertificateParams {
     let mut params = CertificateParams::default();
     // Some TLS libraries reject an empty subject.
     params.distinguished_name = DistinguishedName::new();
     params
         .distinguished_name
         .push(DnType::OrganizationName, "kv");
+    if !user.is_empty() {
+        params.distinguished_name.push(DnType::CommonName, user);
+    }
     // A machine without a clock starts in 1970, and an earlier date would be malformed.
     params.not_before = (now - DAY).max(SystemTime::UNIX_EPOCH).into();
     params.not_after = (now + DAY * days).into();

@@ -61,6 +61,7 @@ impl Member {
         });
         let clock = Arc::new(Calendar(day.into()));
         let mut options = Options::default().with_cluster_key(Issuance {
+            user: "",
             path: file.path().display().to_string(),
             port: Port::Peer,
             hosts: vec!["elsewhere.invalid".into()],
