@@ -144,6 +144,7 @@ fn target(method: Method, message: &[u8]) -> Option<String> {
     let range = |key: &[u8], end: &[u8]| format!("key={} range-end={}", key.escape_ascii(), end.escape_ascii());
     match method {
         Method::AuthEnable | Method::AuthDisable | Method::Snapshot => Some(String::new()),
+        Method::Compact => of(message, |compaction: CompactionRequest| format!("revision={}", compaction.revision)),
         Method::Authenticate => of(message, |login: AuthenticateRequest| login.name),
         Method::UserAdd => of(message, |user: AuthUserAddRequest| user.name),
         Method::UserDelete => of(message, |user: AuthUserDeleteRequest| user.name),
