@@ -29,6 +29,8 @@ pub(crate) struct Tls {
     pub(crate) peer: Option<Arc<Acceptor>>,
     /// Connects to other members.
     pub(crate) dialer: Dialer,
+    /// True if the peer port accepts the certificates of clients.
+    pub(crate) shares_a_ca: bool,
 }
 
 impl Tls {
@@ -51,9 +53,8 @@ impl Tls {
         if !peer.options.is_empty() || !peer.options.trusted_ca.is_empty() {
             dialer.check()?;
         }
-        metrics::SHARED_CA
-            .set((peer.is_used && peer.options.shares_a_ca_with(&client.options)).into());
         Ok(Tls {
+            shares_a_ca: peer.is_used && peer.options.shares_a_ca_with(&client.options),
             client: accept(&client, Endpoint::Client, client.is_used)?,
             metrics: accept(&client, Endpoint::Metrics, metrics)?,
             peer: accept(&peer, Endpoint::Peer, peer.is_used)?,
@@ -96,6 +97,7 @@ impl Tls {
 
     /// Updates the gauges for the cluster key, and for the days until each certificate expires.
     pub(crate) fn measure(&self) {
+        metrics::SHARED_CA.set(self.shares_a_ca.into());
         metrics::CLUSTER_KEY.reset();
         if let Some(generations) = self.generations() {
             metrics::CLUSTER_KEY

@@ -152,8 +152,11 @@ impl Client {
                 "{file} is not from `kv cert client`, and would be overwritten; choose another name, or pass --out"
             ));
         }
-        let user = if self.no_user { "" } else { name };
-        let files = ClusterKey::read(&self.cluster_key_file)?.issue_client(user, self.days)?;
+        let files = ClusterKey::read(&self.cluster_key_file)?.issue_client(
+            name,
+            !self.no_user,
+            self.days,
+        )?;
         fs::create_dir_all(&self.out).map_err(|error| unwritable(&self.out, &error))?;
         write(Path::new(&ca), PUBLIC, &files.ca)?;
         write(Path::new(&key), SECRET, &files.key)?;

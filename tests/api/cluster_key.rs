@@ -361,6 +361,7 @@ fn key_file_acts_as_root_unless_a_user_logs_in() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn expiring_client_and_unfinished_rotation_show_in_the_log_and_in_doctor() {
     let dir = TempDir::new("key-life");
     let (dir, servers) = (dir.path(), start(dir.path(), 1, &[]));

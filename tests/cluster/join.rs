@@ -151,6 +151,13 @@ async fn join_with_certificates_names_each_mistake_and_changes_nothing() {
     founder.add_flag("--peer-cert-allowed-cn=m1,m4".into());
     found(&mut founder, &address);
 
+    // The founder closes this connection without an alert. That is no proof that no cluster runs.
+    let mut elsewhere = prepare(5, &ours, &ours);
+    let file = |extension| format!("{}/m5.{extension}", dir.path().display());
+    ours.issue_for("10.9.9.9", "m4", &file("crt"), &file("key"));
+    set_join(&mut elsewhere, &address);
+    assert!(text(&elsewhere.init()).contains("may have a cluster"));
+
     let mut namesake = prepare(1, &ours, &ours);
     namesake.add_flag("--name=m0".into());
     for (mut joiner, reason) in [
@@ -276,6 +283,7 @@ async fn replacements_at_new_addresses_lose_no_write() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn member_that_would_found_again_accepts_no_joiner() {
     let dir = TempDir::new("join-founder");
     let mut founder = Server::start_cluster(dir.path(), 1, &[]).remove(0);
@@ -314,9 +322,12 @@ async fn init_creates_one_cluster_for_the_members_that_wait() {
     assert!(refusal(&servers[0]).contains("already has a member"));
     assert!(refusal(&servers[1]).contains("a cluster already runs"));
     assert!(!servers[1].data_dir().exists());
+    servers[0].add_flag(format!("--data-dir={}/other", dir.path().display()));
+    assert!(refusal(&servers[0]).contains("a cluster already runs"));
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn lone_member_beside_another_cluster_stops_and_keeps_its_files() {
     let dir = TempDir::new("join-lone");
     let mut servers = with_one_configuration(&dir, 2);
@@ -390,6 +401,7 @@ async fn no_loss_of_disks_creates_a_second_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "full set: slow"]
 async fn stale_join_does_not_prevent_a_repair() {
     let dir = TempDir::new("join-stale");
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);
@@ -403,6 +415,30 @@ async fn stale_join_does_not_prevent_a_repair() {
     set_join(&mut servers[2], &format!("127.0.0.1:{}", free_port()));
     servers[2].restart();
     same_everywhere(&servers, revision).await;
+
+    servers[2].stop();
+    fs::remove_dir_all(servers[2].data_dir()).expect("a directory");
+    servers[2].add_flag("--wait-for-disk=0s".into());
+    servers[2].restart();
+    same_everywhere(&servers, revision).await;
+}
+
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn old_copy_of_a_removed_first_member_does_not_serve() {
+    let dir = TempDir::new("join-copy");
+    let mut servers = with_one_configuration(&dir, 2);
+    let (data, endpoint) = (servers[0].data_dir(), servers[1].client_url());
+    let sh = |line: String| run(&line, false).status.success();
+    assert!(servers[0].init().status.success());
+    assert!(sh(format!("cp -r {0} {0}.copy", data.display())));
+    servers.iter_mut().for_each(Server::restart);
+    let removal = format!("kv member remove m0 --endpoints={endpoint} --command-timeout=60s");
+    eventually("the removal", async || sh(removal.clone())).await;
+    servers[0].wait_exit(TIMEOUT);
+    servers[0].add_flag(format!("--data-dir={}.copy", data.display()));
+    servers[0].spawn();
+    assert_fails(&mut servers[0], "--join leads to another one");
 }
 
 #[tokio::test]

@@ -115,7 +115,7 @@ impl Acceptor {
         self.loaded.last().generations.clone()
     }
 
-    /// When the certificates of clients expire, by name, if that is soon.
+    /// When the certificates of clients expire, by subject, if that is soon.
     pub fn expiring_clients(&self) -> HashMap<String, SystemTime> {
         let (mut expiring, now) = (self.expiring.lock(), self.options.settings.now());
         expiring.retain(|_, until| *until > now);
@@ -124,7 +124,7 @@ impl Acceptor {
 
     /// Records when the certificate expires that a client has presented. A renewed certificate replaces the record.
     fn note_expiry(&self, client: &X509Certificate<'_>) {
-        let name = verify::common_name(client).unwrap_or_else(|| client.subject().to_string());
+        let name = client.subject().to_string();
         let until = SystemTime::from(client.validity().not_after.to_datetime());
         let mut expiring = self.expiring.lock();
         expiring.remove(&name);

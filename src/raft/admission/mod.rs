@@ -105,6 +105,7 @@ impl Admission<'_> {
         let new_id = fastrand::u64(1..u64::MAX);
         let start = Instant::now();
         let (mut files, mut reply, mut log_at) = (Files::Empty, Reply::NotAsked, start);
+        let mut listener: Option<Result<_, _>> = None;
         loop {
             // After each pause, read the disk again: `--init` may have run beside this process.
             if let Reply::NotAsked = reply {
@@ -114,7 +115,11 @@ impl Admission<'_> {
                 warn!("{OTHER_TOKEN}");
             }
             let has_no_cluster = matches!(reply, Reply::NoCluster(_));
-            reply = match decide(files, flags, reply) {
+            let action = decide(files, flags, reply);
+            // A waiting member answers that it has no data, or `--init` could not tell it from one that loads its data.
+            let is_waiting = matches!(action, Action::Wait(_) | Action::Ask(Question::Clusters));
+            listener = is_waiting.then(|| listener.unwrap_or_else(|| self.port.listen(None)));
+            reply = match action {
                 Action::Ask(question) => {
                     let asked = self.ask(question, files, new_id).await;
                     asked.unwrap_or_else(Reply::Refused)
@@ -124,7 +129,6 @@ impl Admission<'_> {
                         log_at = Instant::now() + LOG_INTERVAL;
                         self.log_wait(&reason, has_no_cluster);
                     }
-                    let _listener = self.port.listen(None);
                     sleep((start.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE)).await;
                     Reply::NotAsked
                 }
@@ -165,7 +169,6 @@ impl Admission<'_> {
         let (port, connect) = (self.port, self.environment.connect.clone());
         let state = match question {
             Question::Clusters => {
-                let _listener = port.listen(None)?;
                 return Ok(combine(port.clusters().await));
             }
             Question::Address { retries } => return Ok(self.look_up(retries).await),
@@ -312,14 +315,17 @@ pub async fn initialize(mut options: Options, environment: Environment) -> Resul
 
 /// Fails if this member is the only one of its cluster, and an address of `--join` has another cluster.
 pub async fn check_alone(node: &Node, port: &dyn PeerPort) -> Result<(), Fault> {
-    if !node.is_alone() || !node.founded().await {
+    if !node.log().is_alone() || !node.founded().await {
         return Ok(());
     }
     let (mut replies, cluster) = (port.clusters().await, node.cluster());
     // With `--force-new-cluster`, the operator has chosen this member's data over that of its former peers.
     let is_own = |roster: &Roster| {
-        roster.cluster_id == node.identity().cluster_id
-            && (roster.incarnation == cluster.incarnation() || cluster.is_forced())
+        // An old copy of this member's files has the right numbers, but does not know the later members.
+        let is_known = |member: &Member| cluster.check_new(member.id).is_err();
+        let is_same =
+            roster.incarnation == cluster.incarnation() && roster.members.iter().all(is_known);
+        roster.cluster_id == node.identity().cluster_id && (is_same || cluster.is_forced())
     };
     replies.retain(|reply| !matches!(reply, Reply::Clusters(found) if found.iter().all(is_own)));
     let flags = Flags {
@@ -328,7 +334,8 @@ pub async fn check_alone(node: &Node, port: &dyn PeerPort) -> Result<(), Fault> 
         has_own_token: false,
     };
     match decide(Files::LoneData, flags, combine(replies)) {
-        Action::Stop(reason) => Err(Fault::CannotJoin(reason)),
+        // A member may have joined during the requests.
+        Action::Stop(reason) if node.log().is_alone() => Err(Fault::CannotJoin(reason)),
         _ => Ok(()),
     }
 }

@@ -136,11 +136,6 @@ impl Node {
         }
     }
 
-    /// Returns true if the newest membership has no other member.
-    pub fn is_alone(&self) -> bool {
-        self.log().is_alone()
-    }
-
     /// Returns true while this member only follows and does not vote.
     pub fn is_learner(&self) -> bool {
         self.0.state.is_learner()

@@ -44,7 +44,12 @@ pub(super) fn derive_urls(typed: &mut FlagValues) -> bool {
         .first()
         .filter(|_| !typed.is_explicit("name"))
     {
-        typed.replace("name", Value::Text(unbracketed(host).into()));
+        let name = unbracketed(host).to_string();
+        // A changed host must find the old data. Only members on loopback addresses share a working directory.
+        if typed.text("data-dir").is_empty() && !name.starts_with("127.") {
+            typed.replace("data-dir", Value::Text("default.etcd".into()));
+        }
+        typed.replace("name", Value::Text(name));
     }
     for flags in [CLIENT, PEER] {
         let advertised = flags.urls(typed, flags.advertise);
@@ -218,6 +223,14 @@ mod tests {
             assert_eq!(lists.join(" "), wanted, "{line}");
             let founders = config.bootstrap_members(&|_| None).expect(line);
             assert_eq!(founders[&config.name], config.advertise_peer, "{line}");
+        }
+    }
+
+    #[test]
+    fn host_is_the_name_but_does_not_move_the_data() {
+        for (host, dir) in [("a", "default.etcd"), ("127.0.0.2", "127.0.0.2.etcd")] {
+            let config = config(&format!("--host={host}"));
+            assert_eq!((&*config.name, config.data_dir), (host, dir.into()));
         }
     }
 

@@ -73,7 +73,7 @@ pub const FLAGS: &[Flag] = &[
     row("heartbeat-interval", Uint, "100", Full, MEMBER, "Time between two heartbeats of the leader, in milliseconds."),
     row("election-timeout", Uint, "1000", Full, MEMBER, "Time without a heartbeat after which a follower starts an election, in milliseconds."),
     row("initial-election-tick-advance", Bool, "true", Inert, MEMBER, "No effect: kv does not count election ticks."),
-    row("host", List, "", Full, MEMBER, "Names or IP addresses of this machine. Short for the four --listen and --advertise URLs, with ports 2379 and 2380, and https if there are certificates. With a name, the member listens on all addresses. The first one is the default of --name."),
+    row("host", List, "", Full, MEMBER, "Names or IP addresses of this machine. Short for the four --listen and --advertise URLs, with ports 2379 and 2380, and https if there are certificates. With a name, the member listens on all addresses. The first one is the default of --name. The data stays in default.etcd, unless that host starts with 127."),
     row("listen-peer-urls", Urls, "http://localhost:2380", Full, MEMBER, "URLs to listen on for other members."),
     row("listen-client-urls", Urls, "http://localhost:2379", Full, MEMBER, "URLs to listen on for clients (gRPC and HTTP)."),
     row("listen-client-http-urls", Urls, "", Full, MEMBER, "URLs to listen on for HTTP clients. --listen-client-urls then serves only gRPC."),

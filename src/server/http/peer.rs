@@ -4,7 +4,7 @@ use std::future::Future;
 use std::io;
 use std::sync::Arc;
 
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use kv_api::error::{ApiError, Error, without_prefix};
 use kv_api::etcdserverpb::{LeaseKeepAliveRequest, MemberPromoteRequest};
@@ -53,7 +53,7 @@ pub(crate) async fn serve(
 }
 
 async fn route(
-    member: &Member,
+    member: &Arc<Member>,
     request: Request<RequestBody>,
     remote: &Arc<Remote>,
     path: &str,
@@ -191,7 +191,7 @@ pub(crate) fn sender(request: &Request<RequestBody>) -> Option<(Identity, Vec<Ur
 
 /// Called when a running member connects. Stops this member if it has founded a second cluster, because it was started
 /// without its data while the others were unreachable.
-async fn stop_if_founded_again(member: &Member, (from, urls): (Identity, Vec<Url>)) {
+async fn stop_if_founded_again(member: &Arc<Member>, (from, urls): (Identity, Vec<Url>)) {
     let own = member.identity();
     let Some(url) = urls
         .first()
@@ -199,6 +199,14 @@ async fn stop_if_founded_again(member: &Member, (from, urls): (Identity, Vec<Url
     else {
         return;
     };
+    // A restricted client could run a cluster with this ID. A cluster that was founded again has no users.
+    let here = member.clone();
+    let has_users = run_on(&member.admin.threads().main, async move {
+        here.directory.is_enabled()
+    });
+    if member.tls.shares_a_ca && has_users.await {
+        return;
+    }
     // A restored cluster has another ID, but it knows the ID that this member's flags describe.
     let has_run_there = |known: KnownMember| {
         known.removed.contains(&own.member_id)

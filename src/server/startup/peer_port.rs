@@ -2,15 +2,13 @@
 //! `raft/admission/decide.rs` decides what follows from the answers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{io, slice};
 
 use futures_util::future::{BoxFuture, join_all, select_ok};
 use http::StatusCode;
-use kv_api::etcdserverpb::{Member, MemberUpdateRequest};
-use kv_api::kvpb::MemberChange;
-use kv_api::kvpb::member_change::Change;
+use kv_api::etcdserverpb::Member;
 use kv_base::Fault;
 use kv_base::release::CLUSTER_VERSION;
 use kv_net::dns::resolve;
@@ -32,6 +30,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout for an address of `--join`. A member that still loads its data accepts connections without responding.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
+
+const NOT_LISTED: &str =
+    "no member of the cluster has this member's peer URLs; check --initial-advertise-peer-urls";
 
 type Members = BTreeMap<String, Vec<Url>>;
 
@@ -63,7 +64,8 @@ struct MemberList {
 pub(crate) fn others(config: &Config) -> Vec<Url> {
     if !config.join.is_empty() {
         let mut others = config.join.clone();
-        others.retain(|url| !config.advertise_peer.contains(url));
+        // `--init` binds no address, so another process may have this one.
+        others.retain(|url| config.init || !config.advertise_peer.contains(url));
         return others;
     }
     // As in etcd, a member with data ignores an invalid value. For a member without data, `Config::bootstrap_members`
@@ -108,8 +110,17 @@ impl<'a> Network<'a> {
         self
     }
 
-    /// Fails if `--host` is not the address at which the other members try to reach this one. A member without others
-    /// just stores its new address.
+    /// The running members that have connected, if the flags may lack them: those of a first member list no others, and
+    /// `--join` may be stale. With a shared CA, a caller could be a client that runs a cluster of its own.
+    fn callers(&self) -> Vec<Url> {
+        let may_ask = match self.config.join[..] {
+            [] => self.others.is_empty(),
+            _ => !self.tls.shares_a_ca,
+        };
+        Vec::from_iter(self.callers.lock().iter().filter(|_| may_ask).cloned())
+    }
+
+    /// Fails if `--host` is not the address at which the other members try to reach this one.
     pub(super) async fn check_host(self, node: &Node) -> Result<(), Fault> {
         let (config, cluster, id) = (self.config, node.cluster(), node.identity().member_id);
         let urls = Vec::from_iter(config.advertise_peer.iter().map(Url::to_string));
@@ -125,19 +136,6 @@ impl<'a> Network<'a> {
         {
             return Ok(());
         }
-        if node.is_alone() {
-            let change = Some(Change::Update(MemberUpdateRequest {
-                id,
-                peer_ur_ls: urls,
-            }));
-            let changed = node.change_members(MemberChange {
-                change,
-                ..MemberChange::default()
-            });
-            return changed
-                .await
-                .map_err(|error| Fault::Stopped(error.to_string()));
-        }
         // The update may have happened while this member was down.
         if self.with_peers_of(node).find().await.is_ok() {
             return Ok(());
@@ -152,29 +150,27 @@ impl<'a> Network<'a> {
 
 impl PeerPort for Network<'_> {
     fn clusters(&self) -> BoxFuture<'_, Vec<Reply>> {
-        let dialer = self
-            .tls
-            .dialer
-            .clone()
-            .connecting_within(peer_dialer::CONNECT_LIMIT);
-        Box::pin(join_all(
-            self.others
+        Box::pin(async move {
+            let ask = |url| fetch_roster(&self.tls.dialer, url);
+            let mut replies = join_all(self.others.iter().cloned().map(ask)).await;
+            if !replies
                 .iter()
-                .map(|url| fetch_roster(dialer.clone(), url)),
-        ))
+                .any(|reply| matches!(reply, Reply::Clusters(_)))
+            {
+                replies.extend(join_all(self.callers().into_iter().map(ask)).await);
+            }
+            replies
+        })
     }
 
     fn find(&self) -> BoxFuture<'_, Result<KnownMember, String>> {
-        let (config, dialer) = (self.config, &self.tls.dialer);
-        let callers = Vec::from_iter(self.callers.lock().iter().cloned());
+        let (config, dialer, callers) = (self.config, &self.tls.dialer, self.callers());
         Box::pin(async move {
             let found = match &self.listed {
                 Some(members) => find_by_name(config, dialer, members).await,
                 None => find_at(config, dialer, &self.others).await,
             };
-            // The flags of a first member list no others, and `--join` may be stale. So ask those that have connected.
-            let may_lack_members = self.others.is_empty() || !config.join.is_empty();
-            if found.is_err() && may_lack_members && !callers.is_empty() {
+            if found.is_err() && !callers.is_empty() {
                 return find_at(config, dialer, &callers).await;
             }
             found
@@ -192,10 +188,11 @@ impl PeerPort for Network<'_> {
     }
 }
 
-async fn fetch_roster(dialer: Dialer, url: &Url) -> Reply {
+async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
+    let dialer = dialer.clone().connecting_within(peer_dialer::CONNECT_LIMIT);
     let page = match dialer.get(&url.target(), "/members", LOCATE_TIMEOUT).await {
         Ok(page) => page,
-        Err(error) => return failure(url, &error),
+        Err(error) => return failure(&url, &error),
     };
     let incarnation = peer_dialer::read_id(&page.headers, peer_dialer::INCARNATION);
     let (Some(list), Some(incarnation @ 1..)) = (read_members(&page), incarnation) else {
@@ -224,13 +221,17 @@ async fn fetch_roster(dialer: Dialer, url: &Url) -> Reply {
 
 /// Describes a failed request. Waiting does not help if either side has rejected a certificate.
 fn failure(url: &Url, error: &io::Error) -> Reply {
-    match (tls::refusal(error), error.kind()) {
+    match (
+        tls::refusal(error),
+        url.target().address.dial_failure(error),
+    ) {
         (Some(reason), _) => Reply::Refused(format!("{url}: {reason}")),
-        // A process has accepted the connection.
-        (None, io::ErrorKind::TimedOut | io::ErrorKind::InvalidData) => {
-            Reply::Later(format!("{url}: {error}"))
+        (None, Some(reason)) => Reply::NoCluster(reason),
+        _ if error.kind() == io::ErrorKind::HostUnreachable => {
+            Reply::NoCluster(format!("{url}: {error}"))
         }
-        (None, _) => Reply::NoCluster(format!("{url}: {error}")),
+        // A process has accepted the connection.
+        _ => Reply::Later(format!("{url}: {error}")),
     }
 }
 
@@ -243,25 +244,26 @@ pub(crate) async fn find_at(
     if others.is_empty() {
         return Err("the flags list no other member".into());
     }
-    let asks = others
-        .iter()
-        .map(|url| Box::pin(find_by_address(config, dialer, url)));
+    let asks = others.chunks(1).map(|other| {
+        Box::pin(async move {
+            let (own, list) = fetch_own(config, dialer, other).await?;
+            Ok(known(own.ok_or(NOT_LISTED)?, list))
+        })
+    });
     select_ok(asks).await.map(|(known, _)| known)
 }
 
-/// Fetches the member list from `other`, and finds the member that has this member's peer URLs.
-async fn find_by_address(
+/// Fetches the member list from one of the `others`. Also returns the member that has this member's peer URLs.
+async fn fetch_own(
     config: &Config,
     dialer: &Dialer,
-    other: &Url,
-) -> Result<KnownMember, String> {
-    let list = fetch_members(dialer, slice::from_ref(other)).await?;
-    let urls = config.advertise_peer.clone();
-    let (own, list) = blocking(move || (find_own(&urls, &list.rows, resolve), list)).await;
-    let own = own.ok_or(
-        "no member of the cluster has this member's peer URLs; check --initial-advertise-peer-urls",
-    )?;
-    Ok(known(own, list))
+    others: &[Url],
+) -> Result<(Option<u64>, MemberList), String> {
+    let (list, urls) = (
+        fetch_members(dialer, others).await?,
+        config.advertise_peer.clone(),
+    );
+    Ok(blocking(move || (find_own(&urls, &list.rows, resolve), list)).await)
 }
 
 fn find_own(urls: &[Url], rows: &[Row], resolve: Resolve) -> Option<u64> {
@@ -277,11 +279,7 @@ fn has_run(id: u64, rows: &[Row]) -> bool {
 }
 
 fn known(own: u64, list: MemberList) -> KnownMember {
-    let MemberList {
-        cluster_id,
-        rows,
-        removed,
-    } = list;
+    let rows = list.rows;
     let voters = rows.iter().filter(|row| !row.is_learner);
     let (all, others) = (
         voters.clone().count(),
@@ -289,7 +287,7 @@ fn known(own: u64, list: MemberList) -> KnownMember {
     );
     KnownMember {
         own: Identity {
-            cluster_id,
+            cluster_id: list.cluster_id,
             member_id: own,
         },
         has_run: has_run(own, &rows),
@@ -297,7 +295,7 @@ fn known(own: u64, list: MemberList) -> KnownMember {
             .into_iter()
             .map(|row| (row.id, row.peer_urls))
             .collect(),
-        removed,
+        removed: list.removed,
         dispensable: others > all / 2,
     }
 }
@@ -320,10 +318,8 @@ async fn find_by_name(
     members: &Members,
 ) -> Result<KnownMember, String> {
     let others = others(config);
-    let list = fetch_members(dialer, &others).await?;
+    let (own, list) = fetch_own(config, dialer, &others).await?;
     check_versions(dialer, &others).await?;
-    let urls = config.advertise_peer.clone();
-    let (own, list) = blocking(move || (find_own(&urls, &list.rows, resolve), list)).await;
     if let Some(own) = own
         && has_run(own, &list.rows)
     {

@@ -121,9 +121,15 @@ impl ClusterKey {
         }
     }
 
-    /// Issues a certificate for `user` that is valid for `days`. With an empty name, it names no user.
-    pub fn issue_client(&self, user: &str, days: u32) -> Result<ClientFiles, String> {
-        let mut params = leaf(user, SystemTime::now(), days);
+    /// Issues a certificate for the client `name` that is valid for `days`.
+    pub fn issue_client(
+        &self,
+        name: &str,
+        is_user: bool,
+        days: u32,
+    ) -> Result<ClientFiles, String> {
+        let (unit, user) = if is_user { ("", name) } else { (name, "") };
+        let mut params = leaf(unit, user, SystemTime::now(), days);
         params.extended_key_usages = vec![ClientAuth];
         let (cas, key) = (self.cas(Port::Client)?, new_key()?);
         let cert = params.signed_by(&key, &cas[0]).map_err(failure)?;
@@ -245,7 +251,7 @@ impl Issuance {
         let hosts = hosts.filter(|host| ServerName::try_from(*host).is_ok());
         let hosts = hosts.chain(["localhost", "127.0.0.1", "::1"]);
         let named = CertificateParams::new(Vec::from_iter(hosts.map(String::from)));
-        let mut params = leaf(self.user, now, MEMBER_DAYS);
+        let mut params = leaf("key file", self.user, now, MEMBER_DAYS);
         params.subject_alt_names = named.map_err(failure)?.subject_alt_names;
         params.extended_key_usages = vec![ServerAuth, ClientAuth];
 
@@ -267,15 +273,21 @@ impl Issuance {
 }
 
 /// Returns what the certificates of members and clients share. They are valid from yesterday, because clocks differ.
-fn leaf(user: &str, now: SystemTime, days: u32) -> CertificateParams {
+/// Members track expiry by subject, so the `unit` separates certificates with the same user.
+fn leaf(unit: &str, user: &str, now: SystemTime, days: u32) -> CertificateParams {
     let mut params = CertificateParams::default();
     // Some TLS libraries reject an empty subject.
     params.distinguished_name = DistinguishedName::new();
     params
         .distinguished_name
         .push(DnType::OrganizationName, "kv");
-    if !user.is_empty() {
-        params.distinguished_name.push(DnType::CommonName, user);
+    for (kind, name) in [
+        (DnType::OrganizationalUnitName, unit),
+        (DnType::CommonName, user),
+    ] {
+        if !name.is_empty() {
+            params.distinguished_name.push(kind, name);
+        }
     }
     // A machine without a clock starts in 1970, and an earlier date would be malformed.
     params.not_before = (now - DAY).max(SystemTime::UNIX_EPOCH).into();
