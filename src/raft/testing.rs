@@ -150,6 +150,16 @@ impl Catalog for HeldCatalog {
 }
 
 impl crate::Node {
+    /// Counts the proposals in the log after the entry `index`.
+    pub fn proposals_after(&self, index: u64) -> usize {
+        let entries = self
+            .log()
+            .entries(index + 1..u64::MAX, usize::MAX)
+            .expect("a readable log");
+        let batches = entries.iter().flat_map(|entry| &entry.payload.batch);
+        batches.map(|batch| batch.proposals().len()).sum()
+    }
+
     /// The cluster, as this member describes it to a joiner.
     pub fn roster(&self) -> crate::admission::Roster {
         crate::admission::Roster {

@@ -409,7 +409,7 @@ impl Log {
 
     /// Returns the first entries of `range`, up to about `max_bytes`, either from memory or from disk. Returns at least
     /// one if the log has any.
-    fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
+    pub(crate) fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let state = self.state.lock();
         let (range, in_memory) = (state.clip(range), state.first_in_memory());
         let (mut found, mut bytes) = (Vec::new(), 0);

@@ -644,8 +644,8 @@ mod tests {
                 _ = join_all(calls) => panic!("the lock is held"),
                 () = until("all calls wrote", || member.header().revision == revision + 20) => {}
             }
-            // Concurrent proposals share a log entry, but each round of retries would need two more.
-            assert!(node.status().last_index - index < 30);
+            // A call proposes twice: it finds the key, and writes it. A round of retries would add as much again.
+            assert!(node.proposals_after(index) < 50);
         })
         .await;
     }
