@@ -1,4 +1,4 @@
-//! The tables of a member: a write buffer in front of the [files](files).
+//! The tables of a member: a write buffer in front of the [files].
 //!
 //! Writes are readable at once. A flush takes all buffered writes as one *generation*, waits until their log entries are
 //! durable, and commits them. So the files are never ahead of the log, and after a crash they end with some generation.
