@@ -11,8 +11,8 @@ use tracing::warn;
 
 use crate::flow::BUDGET;
 
-/// The least number of file descriptors that connections must leave for files. The tables have 120 files open at 2 GiB,
-/// and 32 more for each further GiB. An incoming snapshot adds as many.
+/// The least number of file descriptors that connections must leave for files. The tables usually have 120 files open
+/// at 2 GiB, and 32 more for each further GiB. Gradual overwrites can double that, and so can an incoming snapshot.
 const RESERVED_FILES: u64 = 300;
 
 /// The connection limit if open files are unlimited. It is more than any machine can handle.

@@ -1,7 +1,7 @@
-//! Overwriting the same keys indefinitely does not increase memory or disk usage, even without defragmentation.
+//! Overwriting the same keys indefinitely does not increase memory, disk usage or open files, even without defragmentation.
 //!
-//! Transactions of 100 puts cycle through the keys, with auto-compaction enabled. Usage is measured after each of ten
-//! steps, and must stay level after the warm-up steps.
+//! Transactions of 100 puts overwrite random keys, with auto-compaction enabled. Each also creates a key that stays for
+//! ever. Usage is measured after each of ten steps, and must stay level after the warm-up steps.
 //!
 //! `SCALE` multiplies the writes and the keys.
 
@@ -13,7 +13,7 @@ use kv_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use tonic::transport::Channel;
 
 use crate::harness::files::files_below;
-use crate::harness::{Server, TempDir, scaled};
+use crate::harness::{Server, TempDir, scaled, test_seed};
 
 const TXN_PUTS: usize = 100;
 const VALUE_BYTES: usize = 256;
@@ -24,11 +24,18 @@ const STEPS: usize = 10;
 /// Warm-up steps, in which the caches fill and the first compactions run.
 const WARM_STEPS: usize = 5;
 
-/// Bytes of memory and of disk.
+/// Two neighbouring segments together hold at least a 32nd of the data. A few more can wait for their rewrite.
+const MAX_SEGMENTS: usize = 70;
+/// The descriptors for sockets, runtimes, the log and the catalog.
+const OTHER_DESCRIPTORS: usize = 100;
+
+/// Bytes of memory and of disk, and numbers of files.
 #[derive(Clone, Copy)]
 struct Size {
     memory: u64,
     disk: u64,
+    segments: usize,
+    descriptors: usize,
 }
 
 impl Size {
@@ -38,27 +45,37 @@ impl Size {
         let status = status.expect("the status of a process");
         let line = status.lines().find(|line| line.starts_with("VmRSS:"));
         let kib = line.and_then(|line| line.split_whitespace().nth(1));
-        let files = files_below(&server.data_dir()).into_iter();
+        let files = files_below(&server.data_dir());
+        let descriptors = std::fs::read_dir(format!("/proc/{}/fd", server.pid()));
+        let kinds = files.iter().filter_map(|path| path.extension());
         // A file may be deleted while the directory is read.
-        let blocks = files.filter_map(|path| Some(std::fs::metadata(path).ok()?.blocks()));
+        let blocks = files
+            .iter()
+            .filter_map(|path| Some(std::fs::metadata(path).ok()?.blocks()));
         Size {
             memory: kib.expect("a size").parse::<u64>().expect("a number") << 10,
             disk: blocks.sum::<u64>() * 512,
+            segments: kinds.filter(|kind| *kind == "segment").count(),
+            descriptors: descriptors.expect("a process").count(),
         }
     }
 }
 
-async fn write(channel: Channel, keys: usize, first: usize, txns: usize) {
+async fn write(channel: Channel, keys: usize, seed: u64, txns: usize) {
     let mut kv = KvClient::new(channel);
-    let mut random = fastrand::Rng::with_seed(first as u64);
+    let mut random = fastrand::Rng::with_seed(seed);
     let letters = std::iter::repeat_with(|| random.alphanumeric() as u8);
     let letters: Vec<u8> = letters.take(1 << 16).collect();
-    for txn in 0..txns {
+    for _ in 0..txns {
+        let first = random.usize(..keys);
         let puts = (0..TXN_PUTS).map(|put| {
-            let number = (first + txn * TXN_PUTS + put) % keys;
+            let key = match put {
+                0 => format!("stays/{}", random.u64(..)),
+                _ => format!("growth/{:056}", (first + put * 7919) % keys),
+            };
             let value = random.usize(..letters.len() - VALUE_BYTES);
             let request = PutRequest {
-                key: format!("growth/{number:056}").into_bytes(),
+                key: key.into_bytes(),
                 value: letters[value..value + VALUE_BYTES].to_vec(),
                 ..Default::default()
             };
@@ -77,9 +94,9 @@ async fn write(channel: Channel, keys: usize, first: usize, txns: usize) {
 async fn step(server: &Server, keys: usize, writes: usize) {
     let channel = server.channel();
     let tasks: Vec<_> = (0..WRITERS)
-        .map(|writer| {
-            let (first, txns) = (writer * keys / WRITERS, writes / WRITERS / TXN_PUTS);
-            tokio::spawn(write(channel.clone(), keys, first, txns))
+        .map(|_| {
+            let (seed, txns) = (fastrand::u64(..), writes / WRITERS / TXN_PUTS);
+            tokio::spawn(write(channel.clone(), keys, seed, txns))
         })
         .collect();
     for task in tasks {
@@ -91,6 +108,7 @@ async fn step(server: &Server, keys: usize, writes: usize) {
 #[ignore = "full set: slow"]
 fn overwrites_do_not_grow_memory_or_disk() {
     let (writes, keys) = (scaled(200_000) as usize, scaled(2000) as usize);
+    fastrand::seed(test_seed());
     let dir = TempDir::new("growth");
     let flags = [
         "--auto-compaction-mode=periodic",
@@ -110,12 +128,16 @@ fn overwrites_do_not_grow_memory_or_disk() {
         runtime.block_on(step(&server, keys, writes / STEPS));
         let size = Size::of(&server);
         println!(
-            "{:>9} writes, {:>7.0} a second: {:>5} MiB of memory, {:>5} MiB of disk",
+            "{:>9} writes, {:>7.0} a second: {:>5} MiB of memory, {:>5} MiB of disk, {} segments, {} descriptors",
             number * writes / STEPS,
             (writes / STEPS) as f64 / start.elapsed().as_secs_f64(),
             size.memory >> 20,
             size.disk >> 20,
+            size.segments,
+            size.descriptors,
         );
+        assert!(size.segments <= MAX_SEGMENTS);
+        assert!(size.descriptors <= MAX_SEGMENTS + OTHER_DESCRIPTORS);
         sizes.push(size);
     }
     let (warm, late) = sizes.split_at(WARM_STEPS);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kv_base::Fault;
 use kv_base::tables::{Budget, Pair, Result};
 
-use super::segment::{Entry, KEY_BYTES, Key, Segment};
+use super::segment::{Block, Entry, KEY_BYTES, Key, Segment};
 
 /// A clone shares the segments, and a change copies the one that it changes. So readers need no lock.
 #[derive(Clone, Default)]
@@ -138,26 +138,28 @@ impl History {
         Ok(damage)
     }
 
-    /// Chooses neighbouring segments to rewrite as one. They include the first segment that `is_due`. A neighbour is
-    /// added if the live records stay within `max_bytes`, and all the segments together are half dead.
+    /// Chooses neighbouring segments to rewrite as one. They include the first segment that `is_due`, or the first two
+    /// that together fill at most half of `max_bytes`. So the number of segments follows the size of the live records.
     pub(super) fn choose(
         &self,
         is_due: impl Fn(&Segment, Usage) -> bool,
         max_bytes: u64,
     ) -> Option<Range<usize>> {
-        let usage = |run: Range<usize>| Usage::of(&self.segments[run]);
-        let is_intact = |at: usize| !self.segments[at].has_lost_blocks();
-        let first = (0..self.segments.len())
-            .find(|&at| is_due(&self.segments[at], usage(at..at + 1)) && is_intact(at))?;
-        let pays = |run| {
-            let usage = usage(run);
-            usage.is_half_dead() && usage.live() <= max_bytes
+        let pays = |run: Range<usize>| match self.segments.get(run).map(Usage::of) {
+            Some(usage) if usage.is_half_dead() => usage.live() <= max_bytes,
+            Some(usage) => usage.live() <= max_bytes / 2,
+            None => false,
         };
+        let is_intact = |at: usize| !self.segments[at].blocks.iter().any(Block::is_lost);
+        let first = (0..self.segments.len()).find(|&at| {
+            let is_due = is_due(&self.segments[at], Usage::of(&self.segments[at..=at]));
+            (is_due || pays(at..at + 2) && is_intact(at + 1)) && is_intact(at)
+        })?;
         let (mut start, mut end) = (first, first + 1);
         while start > 0 && pays(start - 1..end) && is_intact(start - 1) {
             start -= 1;
         }
-        while end < self.segments.len() && pays(start..end + 1) && is_intact(end) {
+        while pays(start..end + 1) && is_intact(end) {
             end += 1;
         }
         Some(start..end)

@@ -55,6 +55,10 @@ pub(super) struct Block {
 impl Block {
     pub(super) const BYTES: usize = KEY_BYTES + 12;
 
+    pub(super) fn is_lost(&self) -> bool {
+        self.live & LOST != 0
+    }
+
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_slice(&self.first);
         out.put_u32_le(self.offset);
@@ -107,10 +111,6 @@ impl Segment {
 
     pub(super) fn is_empty(&self) -> bool {
         self.blocks.iter().all(|block| block.live == 0)
-    }
-
-    pub(super) fn has_lost_blocks(&self) -> bool {
-        self.blocks.iter().any(|block| block.live & LOST != 0)
     }
 
     /// Reads the first `limit` bytes of a block, and verifies its directory. Returns these bytes and the live records.

@@ -398,6 +398,28 @@ fn deleted_records_free_their_space_without_a_defragmentation() {
 }
 
 #[test]
+fn the_number_of_segments_follows_the_size_of_the_data() {
+    let (random, disk) = (&mut Rng::with_seed(test_seed()), SimDisk::new(1));
+    let tables = open(&disk, lazy());
+    let mut newest = [0; 500];
+    for revision in 1..=40_000 {
+        tables.write(put(revision, vec![7; 200]), revision);
+        // One record in 100 stays for ever. The others are overwritten at random.
+        if revision % 100 != 0 {
+            let old = std::mem::replace(&mut newest[random.usize(..500)], revision);
+            tables.write(delete(old..=old), revision);
+        }
+        if revision % 20 == 0 {
+            tables.shared.step();
+        }
+    }
+    let allowed = 4 * tables.live() / lazy().min_file_bytes + 1;
+    block_until("small segments are merged", || {
+        segments(&disk).len() as u64 <= allowed
+    });
+}
+
+#[test]
 fn the_journal_does_not_grow_with_overwrites() {
     let disk = SimDisk::new(1);
     let tables = open(&disk, lazy());
