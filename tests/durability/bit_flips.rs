@@ -240,8 +240,14 @@ pub(super) fn flip_value(data_dir: &Path, key: u8) {
 #[tokio::test]
 #[ignore = "full set: slow"]
 async fn damaged_record_of_a_sole_member_blocks_no_other_key() {
+    for flags in [CHECKPOINTS, &[]] {
+        check_damaged_record(flags).await;
+    }
+}
+
+async fn check_damaged_record(flags: &[&str]) {
     let dir = TempDir::new("damaged-alone");
-    let mut server = Server::start(dir.path(), CHECKPOINTS);
+    let mut server = Server::start(dir.path(), flags);
     damage_value(&mut server).await;
     for _ in 0..2 {
         server.restart();

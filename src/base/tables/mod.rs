@@ -122,6 +122,11 @@ pub trait View {
         Box::new(|key| self.get(Table::Revisions, key))
     }
 
+    /// Returns the first stored record from the key `from` on, even if it is damaged. `None` if this view cannot.
+    fn unverified_record(&self, _from: &[u8]) -> Result<Option<Pair>> {
+        Ok(None)
+    }
+
     /// Reports a record that is missing, or that was readable but is invalid. Ignores other faults.
     fn note_damage(&self, _: &Fault) {}
 

@@ -3,6 +3,13 @@
 //! The key of a record is its revision, so the table has all changes in order. The value is the origin of the change,
 //! followed by the encoded `KeyValue`. A deletion stores only the key. The origin is outside the `KeyValue`, because
 //! hashes and clients must see the bytes that etcd would have written.
+//!
+//! ```text
+//! record  CRC32C of the metadata u32 | length of the origin u16 | origin | KeyValue
+//! ```
+//!
+//! The *metadata* is the `KeyValue` without its value, which is all that the index needs. The tables have a checksum
+//! over the whole record. Only if that fails is the one of the metadata used.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kv_api::kvpb::Origin;
@@ -17,6 +24,7 @@ use super::origin::Source;
 use super::{Event, Revision, origin};
 
 const KEY_BYTES: usize = 12;
+const CHECKSUM_BYTES: usize = 4;
 
 /// The key of a revision in [`Table::Revisions`]: main and sub, big endian, so that keys sort like revisions.
 pub fn key(at: Revision) -> [u8; KEY_BYTES] {
@@ -63,7 +71,7 @@ impl Record {
 
     /// The stored size in bytes, including the key.
     pub(crate) fn size(&self) -> usize {
-        KEY_BYTES + 2 + self.origin.len() + self.encoded.len()
+        KEY_BYTES + CHECKSUM_BYTES + 2 + self.origin.len() + self.encoded.len()
     }
 
     /// The watch event of this change.
@@ -105,6 +113,7 @@ fn outline(mut record: &[u8]) -> Option<(&[u8], &[u8], bool)> {
     const MODIFIED: u8 = 3 << 3;
     const VERSION: u8 = 4 << 3;
 
+    record = record.get(CHECKSUM_BYTES..)?;
     let origin = record.try_get_u16_le().ok()?;
     let encoded = record.get(usize::from(origin)..)?;
     let mut rest = encoded.strip_prefix(&[KEY])?;
@@ -161,7 +170,7 @@ pub(super) fn decode_kv(at: Revision, encoded: Bytes) -> tables::Result<KeyValue
     KeyValue::decode(encoded).map_err(|_| damaged(at, "the record does not decode"))
 }
 
-fn parse_key(key: &[u8]) -> tables::Result<Revision> {
+pub fn parse_key(key: &[u8]) -> tables::Result<Revision> {
     let (main, sub) = key.split_at_checked(8).unwrap_or_default();
     match (main.try_into(), sub.try_into()) {
         (Ok(main), Ok(sub)) => Ok(Revision {
@@ -177,6 +186,7 @@ fn parse_key(key: &[u8]) -> tables::Result<Revision> {
 
 /// Splits a record into its origin and its encoded `KeyValue`.
 fn split(mut record: Bytes) -> Option<(Bytes, Bytes)> {
+    let _checksum = record.try_get_u32_le().ok()?;
     let length = usize::from(record.try_get_u16_le().ok()?);
     (length <= record.len()).then(|| (record.split_to(length), record))
 }
@@ -191,6 +201,26 @@ fn parse_value(at: Revision, value: Bytes) -> Option<Record> {
         encoded,
         kv,
     })
+}
+
+/// Returns the metadata of a record that may be damaged, if that part is intact.
+pub fn metadata(record: Bytes) -> Option<KeyValue> {
+    let expected = *record.first_chunk()?;
+    let mut kv = KeyValue::decode(split(record)?.1).ok()?;
+    kv.value.clear();
+    (checksum_of(&kv) == expected).then_some(kv)
+}
+
+fn checksum_of(kv: &KeyValue) -> [u8; CHECKSUM_BYTES] {
+    checksum(
+        &kv.key,
+        [kv.create_revision, kv.mod_revision, kv.version, kv.lease],
+    )
+}
+
+fn checksum(key: &[u8], numbers: [i64; 4]) -> [u8; CHECKSUM_BYTES] {
+    let numbers = crc32c::crc32c(numbers.map(i64::to_le_bytes).as_flattened());
+    crc32c::crc32c_append(numbers, key).to_le_bytes()
 }
 
 fn damaged(at: Revision, reason: &str) -> Fault {
@@ -226,6 +256,15 @@ impl Encoder {
     ) -> (Bytes, KeyValue) {
         let room = self.origin.len() + key.len() + value.len() + 64;
         let mut record = Vec::with_capacity(room);
+        record.extend(checksum(
+            key,
+            [
+                version.created,
+                version.modified.main,
+                version.version,
+                lease,
+            ],
+        ));
         record.extend_from_slice(&self.origin);
         let (key_at, value_at) = put_kv(&mut record, key, version, value, lease);
         let record = Bytes::from(record);
@@ -242,7 +281,8 @@ impl Encoder {
 
     /// Encodes the record of a put or a deletion that is copied from another cluster.
     pub fn stored(&self, kv: &KeyValue) -> Bytes {
-        let mut record = Vec::with_capacity(self.origin.len() + kv.encoded_len());
+        let mut record = Vec::with_capacity(CHECKSUM_BYTES + self.origin.len() + kv.encoded_len());
+        record.extend(checksum_of(kv));
         record.extend_from_slice(&self.origin);
         kv.encode_raw(&mut record);
         record.into()
@@ -250,11 +290,12 @@ impl Encoder {
 
     /// Encodes a deletion; the returned `KeyValue` is what its event shows.
     pub(crate) fn tombstone(&mut self, key: &[u8], at: Revision) -> (Bytes, KeyValue) {
-        let bytes = self.origin.len() + key.len() + 8;
+        let bytes = CHECKSUM_BYTES + self.origin.len() + key.len() + 8;
         if self.tombstones.capacity() < bytes {
             let ahead = bytes.saturating_mul(at.sub as usize);
             self.tombstones = BytesMut::with_capacity(bytes + ahead.min(TOMBSTONE_BUFFER_BYTES));
         }
+        self.tombstones.extend_from_slice(&checksum(key, [0; 4]));
         self.tombstones.extend_from_slice(&self.origin);
         put_bytes(&mut self.tombstones, 1, key);
         let record = self.tombstones.split().freeze();
@@ -348,6 +389,22 @@ impl Pages {
             .transpose()
     }
 
+    /// Like [`Pages::read`], but only the metadata of the records must be intact, and only that may be used.
+    pub(super) fn read_metadata(&mut self, view: &dyn View) -> tables::Result<Option<Vec<Record>>> {
+        let from = self.next.clone().unwrap_or_default();
+        let fault = match self.read(view) {
+            Err(fault) if fault.is_damage() => fault,
+            page => return page,
+        };
+        // The damaged record is somewhere in the page. Take one record, and let the pages grow again.
+        let next = view.unverified_record(&from)?;
+        let (key, record) = next
+            .filter(|(_, record)| metadata(record.clone()).is_some())
+            .ok_or(fault)?;
+        (self.next, self.limit) = (Some([&key[..], &[0]].concat()), 1);
+        Ok(Some(vec![Record::parse(&key, record)?]))
+    }
+
     /// Like [`Pages::read`], but does not decode the records.
     pub(super) fn read_pairs(&mut self, view: &dyn View) -> tables::Result<Option<Vec<Pair>>> {
         let Some(from) = self.next.take() else {
@@ -400,6 +457,26 @@ mod tests {
                 (key_bytes, value, lease)
             );
             assert!(!record.is_tombstone());
+        }
+    }
+
+    #[test]
+    fn metadata_of_a_damaged_record_is_right_or_missing() {
+        let version = Version {
+            modified: Revision { main: 300, sub: 0 },
+            created: 2,
+            version: 17,
+        };
+        let (record, mut kv) = Encoder::new(&Origin::default()).put(b"key", version, b"value", 5);
+        kv.value.clear();
+        for bit in 0..8 * record.len() {
+            let mut damaged = record.to_vec();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            let has_value = damaged.windows(5).any(|part| part == b"value");
+            match metadata(damaged.into()) {
+                Some(found) => assert_eq!(found, kv),
+                None => assert!(has_value, "bit {bit} is in the value"),
+            }
         }
     }
 
@@ -495,7 +572,7 @@ mod tests {
     #[test]
     fn a_damage_error_names_the_revision() {
         let at = Revision { main: 2, sub: 0 };
-        for value in [&b""[..], b"\x05\0abc", b"\0\0\xff\xff", b"\0\0"] {
+        for value in [&b""[..], b"sum.\x05\0abc", b"sum.\0\0\xff\xff", b"sum.\0\0"] {
             let error = Record::parse(&key(at), Bytes::copy_from_slice(value)).unwrap_err();
             assert!(error.to_string().contains("revision 2.0"), "{error}");
             let pair = (key(at).to_vec().into(), Bytes::copy_from_slice(value));

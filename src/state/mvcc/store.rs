@@ -96,8 +96,8 @@ impl Store {
         Store::restore_from(None, view, cache_bytes, &mut |_| {})
     }
 
-    /// Restores the store from a checkpoint, if there is one, and from the records after it. Passes each of these
-    /// records to `visit`, in revision order.
+    /// Restores the store from a checkpoint, if there is one, and from the records after it. Passes the metadata of
+    /// each of these records to `visit`, in revision order.
     pub(crate) fn restore_from(
         loaded: Option<Loaded>,
         view: &dyn View,
@@ -128,7 +128,7 @@ impl Store {
             record_keys: BytesMut::new(),
         };
         let mut pages = Pages::new(if upto > 0 { upto + 1 } else { 0 }, i64::MAX);
-        while let Some(page) = pages.read(view)? {
+        while let Some(page) = pages.read_metadata(view)? {
             for record in page {
                 visit(&record.kv);
                 store.index.restore(&record.kv.key, record.version());

@@ -81,7 +81,7 @@ impl View for Stored {
         budget: Budget,
     ) -> Result<Vec<Pair>> {
         if table == Table::Revisions {
-            return self.history.scan(from, to, budget);
+            return self.history.scan(from, to, budget, Segment::value);
         }
         let rows = self.journal.rows()?.range(table as u8, from);
         let copy = Bytes::copy_from_slice;

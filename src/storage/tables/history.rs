@@ -82,11 +82,13 @@ impl History {
         }))
     }
 
+    /// See [`View::scan_page`](kv_base::tables::View::scan_page). `value` takes a record's value from its block.
     pub(super) fn scan(
         &self,
         from: &[u8],
         to: Option<&[u8]>,
         mut budget: Budget,
+        value: fn(&Segment, &Bytes, &Entry) -> Result<Bytes>,
     ) -> Result<Vec<Pair>> {
         let is_after = |key: &Key| to.is_some_and(|to| &key[..] >= to);
         // The keys share one allocation.
@@ -101,7 +103,7 @@ impl History {
                     if budget.is_spent() || is_after(&entry.key) {
                         break 'scan;
                     }
-                    let value = segment.value(&block, entry)?;
+                    let value = value(segment, &block, entry)?;
                     budget.spend(&entry.key, &value);
                     keys.extend_from_slice(&entry.key);
                     values.push(value);

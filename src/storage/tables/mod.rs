@@ -190,6 +190,10 @@ impl Tables {
         }
     }
 
+    fn stored(&self) -> Arc<Stored> {
+        self.shared.contents.read().stored.clone()
+    }
+
     fn waiting_bytes(&self) -> usize {
         self.shared.waiting_bytes.load(Ordering::Relaxed)
     }
@@ -377,6 +381,14 @@ impl View for Tables {
 
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         self.get_after(table, key, &mut None)
+    }
+
+    fn unverified_record(&self, from: &[u8]) -> Result<Option<Pair>> {
+        let (history, one) = (&self.stored().history, Budget { pairs: 1, bytes: 1 });
+        let found = history.scan(from, None, one, |_, block, entry| {
+            Ok(block.slice(entry.value.clone()))
+        });
+        Ok(self.report(found)?.pop())
     }
 
     fn records(&self) -> Records<'_> {

@@ -86,7 +86,7 @@ pub(super) struct Entry {
     /// The record's bit in [`Block::live`].
     bit: u64,
     /// The position of the value in the block.
-    value: Range<usize>,
+    pub value: Range<usize>,
     checksum: u32,
 }
 
