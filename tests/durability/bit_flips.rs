@@ -316,3 +316,55 @@ async fn doctor_reports_damage_on_two_members_and_the_quorum_stays() {
         inject_delay_async(std::time::Duration::from_millis(200)).await;
     }
 }
+
+/// Flips a bit in the directory of the first block of records.
+fn flip_directory(data_dir: &Path) {
+    let path = data_dir.join("member/snap/db/00000001.segment");
+    let mut bytes = fs::read(&path).expect("a segment");
+    bytes[10] ^= 1;
+    fs::write(path, bytes).expect("a writable file");
+}
+
+#[tokio::test]
+async fn steps_of_the_guide_heal_a_damaged_block() {
+    let mut member = Fixture::new(1);
+    for key in b'a'..=b'j' {
+        put(&member.servers[0], key, 3000).await.expect("a put");
+    }
+    // After a restart, no value is cached.
+    member.servers[0].stop();
+    member.servers[0].restart();
+    flip_directory(&member.servers[0].data_dir());
+    member.check(&[("kv get a", 1, "records from revision 2 on")]);
+    member.servers[0].stop();
+    member.servers[0].restart();
+    member.check(&[
+        (
+            "kv get '' --prefix --keys-only --min-mod-rev=2 --sort-by=MODIFY --limit=2",
+            0,
+            "a\n\nb\n",
+        ),
+        // The block stays while it has the current value of a key.
+        (
+            "kv put b 2 && kv compaction 12 --physical && kv get a",
+            1,
+            "the block with",
+        ),
+        (
+            "kv put a 1 && kv compaction 13 --physical && kv snapshot save saved.db",
+            0,
+            "Snapshot saved",
+        ),
+    ]);
+    member.servers[0].stop();
+    fs::remove_file(member.servers[0].data_dir().join("member/snap/index")).expect("a checkpoint");
+    member.servers[0].restart();
+    member.check(&[
+        ("kv get a c", 0, "a\n1\nb\n2\n"),
+        (
+            "kv get '' --prefix >/dev/null && kv endpoint health",
+            0,
+            "is healthy",
+        ),
+    ]);
+}

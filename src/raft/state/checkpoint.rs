@@ -155,7 +155,8 @@ impl Checkpointer {
     /// Writes a final checkpoint if it speeds up the next start enough. Applying must have stopped.
     pub(crate) fn close(&self) {
         let is_due = self.is_outdated(&self.machine().read().store, ALL_PER_NEW_AT_SHUTDOWN);
-        if is_due {
+        // Without a checkpoint, a damaged block would prevent the next start.
+        if is_due || self.state.tables.damage().is_some() {
             self.write_or_warn(false);
         }
     }

@@ -11,9 +11,11 @@
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_api::KeyRange;
 use kv_api::error::{ApiError, Error};
 use kv_base::tables::{Batch, Table, View};
 use kv_base::{Fault, tables};
@@ -173,6 +175,23 @@ impl Store {
             Some((live, _)) => live.modified == at,
             None => at.main == compacted && record.is_tombstone(),
         }
+    }
+
+    /// Returns true if the finished compactions have deleted all records with these `keys`. No slice of a later compaction
+    /// may have run. This visits the whole index.
+    pub fn has_reclaimed(&self, keys: &Range<[u8; record::KEY_BYTES]>) -> bool {
+        let finished = self.compaction_finished().max(0);
+        // Before the revision of a compaction, only the versions remain that are live at it.
+        let mut is_reclaimed = keys.end <= record::first_key(finished);
+        self.index.walk(
+            &KeyRange::new(&[0], &[0]),
+            finished,
+            &mut |_, version, _| {
+                is_reclaimed &= !keys.contains(&record::key(version.modified));
+                ControlFlow::Continue(())
+            },
+        );
+        is_reclaimed
     }
 
     /// The revision of the last compaction whose records are all deleted.

@@ -23,7 +23,7 @@ use super::index::Version;
 use super::origin::Source;
 use super::{Event, Revision, origin};
 
-const KEY_BYTES: usize = 12;
+pub const KEY_BYTES: usize = 12;
 const CHECKSUM_BYTES: usize = 4;
 
 /// The key of a revision in [`Table::Revisions`]: main and sub, big endian, so that keys sort like revisions.

@@ -381,6 +381,13 @@ impl Files {
         Ok(Ok(true))
     }
 
+    /// See [`History::clear_lost`].
+    pub(super) fn clear_lost(&mut self, first: &Key) -> Result<()> {
+        let mut history = self.stored.history.clone();
+        history.clear_lost(first);
+        self.commit(history, Vec::new(), self.stored.applied)
+    }
+
     /// Drops the obsolete changes of the journal, if the disk has the space for a new one.
     pub(super) fn rewrite_journal(&mut self) -> Result<()> {
         let mut stored = Stored::clone(&self.stored);

@@ -140,6 +140,29 @@ impl History {
         Ok(damage)
     }
 
+    fn blocks(&self) -> impl Iterator<Item = &Block> {
+        self.segments.iter().flat_map(|segment| &segment.blocks)
+    }
+
+    /// Returns the range of keys of each lost block, except for the newest block.
+    pub(super) fn lost_ranges(&self) -> Vec<Range<Key>> {
+        let neighbours = self.blocks().zip(self.blocks().skip(1));
+        let lost = neighbours.filter(|(block, _)| block.is_lost());
+        lost.map(|(block, next)| block.first..next.first).collect()
+    }
+
+    /// Deletes all records of the lost block that begins with `first`. Their bytes count as live until the next rewrite,
+    /// because their number is unknown.
+    pub(super) fn clear_lost(&mut self, first: &Key) {
+        let at = self.segment_of(first);
+        let segment = self.segments.get_mut(at).map(Arc::make_mut);
+        let blocks = segment.into_iter().flat_map(|segment| &mut segment.blocks);
+        blocks
+            .filter(|block| block.first == *first && block.is_lost())
+            .for_each(|block| block.live = 0);
+        self.segments.retain(|segment| !segment.is_empty());
+    }
+
     /// Chooses neighbouring segments to rewrite as one. They include the first segment that `is_due`, or the first two
     /// that together fill at most half of `max_bytes`. So the number of segments follows the size of the live records.
     pub(super) fn choose(

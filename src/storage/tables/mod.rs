@@ -10,6 +10,7 @@ mod history;
 mod journal;
 mod segment;
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -27,6 +28,7 @@ pub use self::files::exists;
 use self::files::{Files, Rewrite, Stored};
 use self::generation::{Change, Generation};
 use self::history::LastBlock;
+use self::segment::Key;
 use crate::disk::{Disk, RealDisk};
 use crate::successor::{Ready, Replaced};
 
@@ -274,6 +276,23 @@ impl Tables {
             if !may_wait() || !shared.pause() {
                 return Err(Fault::Stopped("the write-ahead log is closed".into()));
             }
+        }
+        Ok(())
+    }
+
+    /// Flushes, and removes the damaged blocks in which all records were deleted before this call. `is_deleted` gets the
+    /// range of keys of a block. It is called without a lock.
+    pub fn remove_damaged(&self, is_deleted: impl Fn(&Range<Key>) -> bool) -> Result<()> {
+        self.flush()?;
+        for keys in self
+            .stored()
+            .history
+            .lost_ranges()
+            .into_iter()
+            .filter(is_deleted)
+        {
+            self.shared
+                .with_files(|files| files.clear_lost(&keys.start))?;
         }
         Ok(())
     }

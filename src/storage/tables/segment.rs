@@ -37,7 +37,8 @@ const BLOCK_BYTES: usize = 8 << 10;
 const BLOCK_RECORDS: usize = 63;
 
 /// Marks a block whose directory was damaged when one of its records had to be deleted or moved. The block is never
-/// read again. If the damage was transient, it would otherwise return a deleted record.
+/// read again. If the damage was transient, it would otherwise return a deleted record. Only the index of the keys knows
+/// when all of its records are deleted.
 const LOST: u64 = 1 << BLOCK_RECORDS;
 
 /// Blocks are written in pieces of this size.
@@ -47,9 +48,9 @@ const WRITE_BYTES: usize = 256 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Block {
     pub first: Key,
-    offset: u32,
+    pub offset: u32,
     /// Bit `n` is set until record `n` is deleted.
-    live: u64,
+    pub live: u64,
 }
 
 impl Block {
@@ -115,7 +116,11 @@ impl Segment {
 
     /// Reads the first `limit` bytes of a block, and verifies its directory. Returns these bytes and the live records.
     fn read_start(&self, block: usize, limit: usize) -> Result<(Bytes, Vec<Entry>)> {
-        let Block { offset, live, .. } = self.blocks[block];
+        let Block {
+            first,
+            offset,
+            live,
+        } = self.blocks[block];
         if live == 0 {
             return Ok(Default::default());
         }
@@ -128,7 +133,11 @@ impl Segment {
             Some(entries) => Ok((bytes.into(), entries)),
             None => Err(damaged(
                 &self.path,
-                format!("the block at offset {offset} does not match its checksum"),
+                format!(
+                    "the block with {} records from revision {} on does not match its checksum",
+                    (live & !LOST).count_ones(),
+                    first.as_slice().get_u64()
+                ),
             )),
         }
     }

@@ -277,6 +277,9 @@ async fn reclaim_all(
             let finished = node.query_local(|machine| machine.store.compaction_finished());
             unflushed += deleted;
             metrics::DB_COMPACTION_PAUSE.observe(slice.elapsed().as_secs_f64() * 1e3);
+            if finished > before && node.tables().damage().is_some() {
+                remove_damaged(node.clone()).await?;
+            }
             reclaimed.send_replace(finished);
             match progress {
                 _ if finished > before => break finished,
@@ -302,6 +305,15 @@ async fn reclaim_all(
     let finished = node.query_local(|machine| machine.store.compaction_finished());
     reclaimed.send_replace(finished);
     Ok(())
+}
+
+/// Removes the damaged blocks that the finished compaction has made obsolete. The member can then save a snapshot again.
+async fn remove_damaged(node: Node) -> Result<(), Fault> {
+    blocking(move || {
+        let is_deleted = |keys: &_| node.query_local(|machine| machine.store.has_reclaimed(keys));
+        node.tables().remove_damaged(is_deleted)
+    })
+    .await
 }
 
 /// Computes and stores the hash that members compare for the next compaction, before that compaction deletes any
