@@ -3,11 +3,17 @@
 //! ```text
 //! db/00000002.segment   revisions, in key order: see segment.rs
 //! db/00000001.journal   all other tables, and the index of each segment: see journal.rs
+//! db/00000001.spare     a copy of the journal
 //! db/catalog/           sled: the list of these files, with their lengths
 //! ```
 //!
 //! A commit appends to files or creates new ones, syncs them, and then writes the catalog. It overwrites nothing that
 //! the old catalog refers to. So recovery has nothing to do: the bytes after the listed lengths are ignored.
+//!
+//! Invariants, which [`Files::publish`] asserts:
+//! - The applied index and the highest key never decrease.
+//! - Each listed file has a number below the next one, so a new file never replaces it.
+//! - The blocks of all segments are in key order, and lie within the listed lengths.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -21,7 +27,7 @@ use kv_base::tables::{Budget, Pair, Result, Table, View};
 use super::generation::Generation;
 use super::history::{History, Usage};
 use super::journal;
-use super::journal::Journal;
+use super::journal::{Journal, Rows};
 use super::segment::{Appender, Block, Key, Segment, damaged, take_key};
 use crate::catalog::Catalog;
 use crate::disk::{Disk, SoleHandle, is_bbolt, is_missing, remove_if_there};
@@ -30,8 +36,9 @@ use crate::disk::{Disk, SoleHandle, is_bbolt, is_missing, remove_if_there};
 pub(crate) const DB: &str = "db";
 const UNFINISHED: &str = "db.tmp";
 const CATALOG: &str = "catalog";
-const SEGMENT: &str = "segment";
-const JOURNAL: &str = "journal";
+pub(super) const SEGMENT: &str = "segment";
+pub(super) const JOURNAL: &str = "journal";
+pub(super) const SPARE: &str = "spare";
 
 /// The version of the files' format. It is the first number in the catalog's record.
 const FORMAT: u32 = 1;
@@ -115,7 +122,10 @@ impl Stored {
         let [id, commits, applied, length] = [(); 4].map(|()| record.get_u64_le());
         let [number, checksum, next_number] = [(); 3].map(|()| record.get_u32_le());
         let (path, file) = directory.open(number, JOURNAL, length)?;
-        let journal = Journal::new(number, path, file, length, checksum);
+        let spare = directory.disk.open(&path.with_extension(SPARE), true)?;
+        let files = [file, Arc::new(SoleHandle::new(spare))];
+        let journal = Journal::new(number, path, files, length, checksum);
+        let mut blocks = decode_blocks(journal.rows()?);
         let mut history = History {
             newest: take_key(&mut record),
             segments: Vec::new(),
@@ -123,18 +133,20 @@ impl Stored {
         while record.has_remaining() {
             let [number, length, dead] = [(); 3].map(|()| record.get_u32_le());
             let (path, file) = directory.open(number, SEGMENT, length.into())?;
-            let prefix = number.to_be_bytes();
-            let rows = journal.rows()?.range(BLOCKS, &prefix);
-            let rows = rows.take_while(|(key, _)| key.starts_with(&prefix));
-            let blocks = rows.flat_map(|(_, row)| row.chunks_exact(Block::BYTES));
             history.segments.push(Arc::new(Segment {
                 number,
                 path,
                 file,
                 length,
                 dead,
-                blocks: blocks.map(Block::decode).collect(),
+                blocks: blocks.remove(&number).unwrap_or_default(),
             }));
+        }
+        if !history.is_ordered() {
+            return Err(damaged(
+                &directory.path,
+                "the journal does not match the catalog",
+            ));
         }
         let stored = Stored {
             id,
@@ -154,6 +166,10 @@ fn usage(history: &History, journal: &Journal) -> Usage {
     usage
 }
 
+pub(super) fn path_of(db: &Path, number: u32, kind: &str) -> PathBuf {
+    db.join(format!("{number:08}.{kind}"))
+}
+
 struct Directory {
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -161,7 +177,7 @@ struct Directory {
 
 impl Directory {
     fn path_of(&self, number: u32, kind: &str) -> PathBuf {
-        self.path.join(format!("{number:08}.{kind}"))
+        path_of(&self.path, number, kind)
     }
 
     /// Returns the bytes that a rewrite may write. The other half of the free space stays for the log.
@@ -194,18 +210,20 @@ impl Directory {
 
     fn create_journal(&self, number: u32) -> Result<Journal> {
         let (path, file) = self.create(number, JOURNAL)?;
-        Ok(Journal::new(number, path, file, 0, 0))
+        let (_, spare) = self.create(number, SPARE)?;
+        Ok(Journal::new(number, path, [file, spare], 0, 0))
     }
 
     /// Removes the files that were replaced, or whose commit was interrupted.
     fn remove_unlisted(&self, stored: &Stored) -> Result<()> {
-        let mut listed = vec![self.path_of(stored.journal.number, JOURNAL)];
+        let mut listed =
+            Vec::from([JOURNAL, SPARE].map(|kind| self.path_of(stored.journal.number, kind)));
         listed.extend(stored.history.segments.iter().map(|one| one.path.clone()));
         listed.sort();
         for path in self.disk.list(&self.path)? {
             let is_ours = path
                 .extension()
-                .is_some_and(|kind| kind == SEGMENT || kind == JOURNAL);
+                .is_some_and(|kind| kind == SEGMENT || kind == JOURNAL || kind == SPARE);
             if is_ours && listed.binary_search(&path).is_err() {
                 self.disk.remove(&path)?;
             }
@@ -397,21 +415,21 @@ impl Files {
 
     fn shorten(&mut self, journal: Arc<Journal>) -> Result<Arc<Journal>> {
         let changes = Vec::from_iter(journal.rows()?.changes()).concat();
-        if changes.len() as u64 > self.directory.room() {
+        if 2 * changes.len() as u64 > self.directory.room() {
             // Try again when the journal is a quarter longer.
             self.journal_base = journal.length / 8 * 5;
             return Ok(journal);
         }
         self.journal_base = changes.len() as u64;
         let number = self.take_number();
-        let shorter = self.directory.create_journal(number)?.append(&changes)?;
+        let shorter = self.directory.create_journal(number)?.append(changes)?;
         Ok(Arc::new(shorter))
     }
 
     /// Commits a changed history, whose segments are durable, and `changes` for the journal.
     fn commit(&mut self, history: History, mut changes: Vec<u8>, applied: u64) -> Result<()> {
         encode_blocks(&mut changes, &self.stored.history, &history);
-        let mut journal = Arc::new(self.stored.journal.append(&changes)?);
+        let mut journal = Arc::new(self.stored.journal.append(changes)?);
         if journal.length > 2 * self.journal_base + self.min_file_bytes / 16 {
             journal = self.shorten(journal)?;
         }
@@ -425,6 +443,15 @@ impl Files {
 
     /// Writes the catalog, which is the commit point.
     fn publish(&mut self, mut stored: Stored) -> Result<()> {
+        let (history, before) = (&stored.history, &self.stored);
+        assert!(stored.applied >= before.applied && history.newest >= before.history.newest);
+        assert!(
+            history
+                .segments
+                .iter()
+                .all(|one| one.number < self.next_number)
+        );
+        debug_assert!(history.is_ordered());
         stored.commits += 1;
         stored.usage = usage(&stored.history, &stored.journal);
         self.catalog.write(&stored.encode(self.next_number))?;
@@ -488,6 +515,16 @@ fn verify<'a>(dir: &Path, record: &'a [u8]) -> Result<&'a [u8]> {
             dir.display()
         ))),
     }
+}
+
+/// Returns the index of each segment, by its number.
+pub(super) fn decode_blocks(rows: &Rows) -> BTreeMap<u32, Vec<Block>> {
+    let mut segments = BTreeMap::<_, Vec<_>>::new();
+    for (mut key, row) in rows.range(BLOCKS, &[]) {
+        let blocks = segments.entry(key.try_get_u32().unwrap_or(0)).or_default();
+        blocks.extend(row.chunks_exact(Block::BYTES).map(Block::decode));
+    }
+    segments
 }
 
 /// Appends the changes that turn the indexes of the segments of `old` into those of `new`.

@@ -144,6 +144,15 @@ impl History {
         self.segments.iter().flat_map(|segment| &segment.blocks)
     }
 
+    /// Returns true if each segment has blocks, and all blocks are in the order of their keys and their offsets.
+    pub(super) fn is_ordered(&self) -> bool {
+        let has_blocks = |segment: &Arc<Segment>| {
+            let offsets = segment.blocks.iter().map(|block| block.offset);
+            !segment.blocks.is_empty() && offsets.chain([segment.length]).is_sorted()
+        };
+        self.segments.iter().all(has_blocks) && self.blocks().is_sorted_by(|a, b| a.first < b.first)
+    }
+
     /// Returns the range of keys of each lost block, except for the newest block.
     pub(super) fn lost_ranges(&self) -> Vec<Range<Key>> {
         let neighbours = self.blocks().zip(self.blocks().skip(1));

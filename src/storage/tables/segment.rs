@@ -5,17 +5,18 @@
 //!
 //! ```text
 //! block      directory | values
-//! directory  count u32 | count × { key 12 bytes | length u32 | CRC32C of the value u32 } | CRC32C
+//! directory  count u32 | count × { key 12 bytes | end of the value u32 | CRC32C of key and value u32 } | CRC32C
 //! ```
 //!
-//! Each value has its own checksum, so a damaged value costs no other record.
+//! Each record has its own checksum, so a damaged value costs no other record. A record can also be found and verified if
+//! other parts of the directory are damaged: see `salvage.rs`.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
-use crc32c::crc32c;
+use crc32c::{crc32c, crc32c_append};
 use kv_base::Fault;
 use kv_base::tables::Result;
 
@@ -91,6 +92,17 @@ pub(super) struct Entry {
     checksum: u32,
 }
 
+impl Entry {
+    pub(super) fn is_intact(&self, block: &[u8]) -> bool {
+        let value = block.get(self.value.clone());
+        value.is_some_and(|value| checksum(&self.key, value) == self.checksum)
+    }
+}
+
+fn checksum(key: &Key, value: &[u8]) -> u32 {
+    crc32c_append(crc32c(key), value)
+}
+
 #[derive(Clone)]
 pub(super) struct Segment {
     pub number: u32,
@@ -125,21 +137,21 @@ impl Segment {
             return Ok(Default::default());
         }
         let next = self.blocks.get(block + 1);
-        let end = next.map_or(self.length, |next| next.offset);
-        let mut bytes = vec![0; limit.min((end - offset) as usize)];
+        let length = (next.map_or(self.length, |next| next.offset) - offset) as usize;
+        let mut bytes = vec![0; limit.min(length)];
         let is_whole = self.file.read_at(&mut bytes, offset.into())? == bytes.len();
-        let entries = directory(&bytes, live).filter(|_| is_whole && live & LOST == 0);
-        match entries {
-            Some(entries) => Ok((bytes.into(), entries)),
-            None => Err(damaged(
-                &self.path,
-                format!(
-                    "the block with {} records from revision {} on does not match its checksum",
-                    (live & !LOST).count_ones(),
-                    first.as_slice().get_u64()
-                ),
-            )),
+        let entries = entries(&bytes, live);
+        let fits = |entry: &Entry| (entry.value.start..=length).contains(&entry.value.end);
+        // The bit of a lost block is beyond any count.
+        let has_all = verified_count(&bytes).is_some_and(|count| live >> count == 0);
+        if is_whole && has_all && entries.iter().all(fits) {
+            return Ok((bytes.into(), entries));
         }
+        let (count, revision) = (entries.len(), first.as_slice().get_u64());
+        let reason = format!(
+            "the block with {count} records from revision {revision} on does not match its checksum"
+        );
+        Err(damaged(&self.path, reason))
     }
 
     /// Reads a block, and returns its bytes and its live records.
@@ -149,9 +161,8 @@ impl Segment {
 
     /// Returns the verified value of a record. `block` and `entry` come from [`Segment::read`].
     pub(super) fn value(&self, block: &Bytes, entry: &Entry) -> Result<Bytes> {
-        let value = block.slice(entry.value.clone());
-        if crc32c(&value) == entry.checksum {
-            return Ok(value);
+        if entry.is_intact(block) {
+            return Ok(block.slice(entry.value.clone()));
         }
         let mut key = &entry.key[..];
         let (main, sub) = (key.get_u64(), key.get_u32());
@@ -193,28 +204,37 @@ impl Segment {
     }
 }
 
-/// Returns the records of a block that have a bit in `live`. `None` if the directory is damaged.
-fn directory(block: &[u8], live: u64) -> Option<Vec<Entry>> {
+/// Returns the number of records in a block. `None` if its directory is damaged.
+pub(super) fn verified_count(block: &[u8]) -> Option<usize> {
     let count = u32::from_le_bytes(*block.first_chunk()?) as usize;
-    let (listed, rest) = block.split_at_checked(4 + count.min(BLOCK_RECORDS) * ENTRY_BYTES)?;
-    if count == 0 || *rest.first_chunk()? != crc32c(listed).to_le_bytes() {
-        return None;
-    }
+    let (listed, rest) = block.split_at_checked(4 + count * ENTRY_BYTES)?;
+    let is_intact =
+        (1..=BLOCK_RECORDS).contains(&count) && rest.starts_with(&crc32c(listed).to_le_bytes());
+    is_intact.then_some(count)
+}
+
+/// Returns an entry for each bit in `live`, whatever the directory of the block contains. Missing bytes count as zeros.
+pub(super) fn entries(mut block: &[u8], live: u64) -> Vec<Entry> {
+    let mut end = DIRECTORY_BYTES + block.try_get_u32_le().unwrap_or(0) as usize * ENTRY_BYTES;
+    let mut listed = block.chunks_exact(ENTRY_BYTES);
     let mut entries = Vec::with_capacity(live.count_ones() as usize);
-    let mut end = listed.len() + 4;
-    for (number, mut entry) in listed[4..].chunks_exact(ENTRY_BYTES).enumerate() {
+    for bit in (0..BLOCK_RECORDS)
+        .map(|number| 1 << number)
+        .take_while(|bit| *bit <= live)
+    {
+        let mut entry = listed.next().unwrap_or(&[0; ENTRY_BYTES]);
         let (key, start) = (take_key(&mut entry), end);
-        end += entry.get_u32_le() as usize;
-        if live & (1 << number) != 0 {
+        end = entry.get_u32_le() as usize;
+        if live & bit != 0 {
             entries.push(Entry {
                 key,
-                bit: 1 << number,
+                bit,
                 value: start..end,
                 checksum: entry.get_u32_le(),
             });
         }
     }
-    Some(entries)
+    entries
 }
 
 pub(super) fn damaged(path: &Path, reason: impl Into<String>) -> Fault {
@@ -249,7 +269,7 @@ impl<'a> Appender<'a> {
     }
 
     pub(super) fn push(&mut self, key: Key, value: Bytes) -> Result<()> {
-        let checksum = crc32c(&value);
+        let checksum = checksum(&key, &value);
         self.push_checked(key, value, checksum)
     }
 
@@ -277,9 +297,11 @@ impl<'a> Appender<'a> {
         let (out, offset) = (&mut self.unwritten, self.segment.length);
         let (start, count) = (out.len(), self.records.len());
         out.put_u32_le(count as u32);
+        let mut end = DIRECTORY_BYTES + count * ENTRY_BYTES;
         for (key, value, checksum) in &self.records {
+            end += value.len();
             out.put_slice(key);
-            out.put_u32_le(value.len() as u32);
+            out.put_u32_le(end as u32);
             out.put_u32_le(*checksum);
         }
         out.put_u32_le(crc32c(&out[start..]));

@@ -428,7 +428,7 @@ fn the_journal_does_not_grow_with_overwrites() {
         batch.put(Table::Users, "root", vec![7; 1000]);
         tables.write(batch, index);
         tables.flush().unwrap();
-        assert!(bytes_on(&disk) < 5000);
+        assert!(bytes_on(&disk) < 2 * 5000);
     }
 }
 
@@ -447,15 +447,15 @@ fn a_defragmentation_without_disk_space_fails_and_changes_nothing() {
 }
 
 #[test]
-fn a_journal_that_does_not_fit_twice_is_not_rewritten() {
+fn a_journal_is_not_rewritten_without_disk_space() {
     let disk = SimDisk::new(1);
     let tables = open(&disk, lazy());
     let mut batch = Batch::default();
     batch.put(Table::V2, "large", vec![7; 100_000]);
-    disk.set_capacity(Some(150_000));
+    disk.set_capacity(Some(2 * 150_000));
     tables.write(batch, 1);
     tables.defragment().unwrap();
-    assert!(!tables.has_ended() && bytes_on(&disk) < 101_000);
+    assert!(!tables.has_ended() && bytes_on(&disk) < 2 * 101_000);
 }
 
 #[test]
