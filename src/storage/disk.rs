@@ -1,4 +1,4 @@
-//! The file system interface, with a real implementation and a simulated one that loses unsynced data ([`sim`]).
+//! The file system interface, with a real implementation and a simulated one that loses unsynced data.
 //!
 //! A write, creation, rename or removal is only guaranteed to survive a power loss after a sync: [`File::sync`] for
 //! contents, [`Disk::sync_dir`] for names. Files are created with mode 0600, directories with 0700.
@@ -133,6 +133,14 @@ pub fn read_text(disk: &dyn Disk, path: &Path) -> Result<Option<String>> {
     let mut text = vec![0; file.len()? as usize];
     let read = file.read_at(&mut text, 0)?;
     Ok(Some(String::from_utf8_lossy(&text[..read]).into_owned()))
+}
+
+/// Returns the contents of a real file, also on a read-only disk. A missing file counts as empty.
+pub(crate) fn read_remains(path: &Path) -> Result<Vec<u8>> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        read => read.map_err(|error| Fault::io("read", path, error)),
+    }
 }
 
 /// Atomically and durably replaces the contents of the file `name` in `dir`.

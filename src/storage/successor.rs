@@ -134,6 +134,12 @@ fn move_ready_files(disk: &dyn Disk, dir: &Path) -> Result<bool> {
     Ok(true)
 }
 
+/// Returns the directory of the tables that the next start would use.
+pub(crate) fn newest_tables(dir: &Path) -> PathBuf {
+    let ready = dir.join(READY).join(DB);
+    if ready.exists() { ready } else { dir.join(DB) }
+}
+
 /// Returns true if the tables in `dir` may be ahead of their log.
 pub fn is_ahead(disk: &dyn Disk, dir: &Path) -> bool {
     disk.list(&dir.join(READY)).is_ok()

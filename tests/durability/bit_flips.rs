@@ -1,7 +1,7 @@
-//! After a bit flip in any file of a member, the member never serves wrong data.
+//! After a bit flip in any file of a member, the member never serves wrong data, and nearly all keys survive.
 //!
 //! A member is filled with data, then stopped or killed. Each flip is made on a copy of its data directory. The member
-//! may refuse to start, fail the reads that reach the damage, or not notice it if the bit was unused.
+//! may fail the reads that reach the damage, or not notice it if the bit was unused. If it refuses to start, it is salvaged.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,8 +14,10 @@ use std::time::Duration;
 
 use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::lease_client::LeaseClient;
+use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
+    TxnRequest,
 };
 use kv_api::mvccpb::KeyValue;
 use tonic::Status;
@@ -23,20 +25,22 @@ use tonic::transport::Channel;
 
 use crate::harness::cluster::same_everywhere;
 use crate::harness::files::files_below;
-use crate::harness::shell::Fixture;
+use crate::harness::shell::{self, Fixture};
 use crate::harness::{
     Server, TempDir, block_on, eventually, inject_delay_async, scaled, test_seed,
 };
 
+/// The number of all keys, and of those that are changed again.
+const ALL_KEYS: usize = 5000;
 const KEYS: usize = 150;
 const WRITES: usize = 1500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
     Harmless,
-    Refused,
     ReadFailed,
-    WrongData,
+    Salvaged,
+    SalvagedWithLoss,
 }
 
 /// Writes values of several sizes, deletions and leases, and compacts part of the history.
@@ -49,6 +53,20 @@ async fn load(channel: Channel) {
         .expect("a lease")
         .into_inner()
         .id;
+    for first in (0..ALL_KEYS).step_by(100) {
+        let put = |number: usize| RequestOp {
+            request: Some(Request::RequestPut(PutRequest {
+                key: format!("key/{number:04}").into(),
+                value: number.to_string().into(),
+                ..Default::default()
+            })),
+        };
+        let request = TxnRequest {
+            success: (first..first + 100).map(put).collect(),
+            ..Default::default()
+        };
+        kv.txn(request).await.expect("a transaction");
+    }
     for write in 0..WRITES {
         let key = format!("key/{:04}", fastrand::usize(..KEYS)).into_bytes();
         if write % 20 == 19 {
@@ -78,24 +96,48 @@ async fn load(channel: Channel) {
     }
 }
 
+async fn read(
+    channel: Channel,
+    key: &[u8],
+    end: &[u8],
+    revision: i64,
+) -> Result<Vec<KeyValue>, Status> {
+    let request = RangeRequest {
+        key: key.into(),
+        range_end: end.into(),
+        revision,
+        ..Default::default()
+    };
+    Ok(KvClient::new(channel)
+        .range(request)
+        .await?
+        .into_inner()
+        .kvs)
+}
+
 /// Reads all keys at the current revision and at an older one.
-async fn read_all(channel: Channel) -> Result<Vec<Vec<KeyValue>>, Status> {
-    let mut kv = KvClient::new(channel);
-    let mut found = Vec::new();
-    for revision in [0, WRITES as i64 / 2] {
-        let request = RangeRequest {
-            key: b"k".into(),
-            range_end: b"l".into(),
-            revision,
-            ..Default::default()
-        };
-        let call = tokio::time::timeout(Duration::from_secs(20), kv.range(request));
-        let answer = call
-            .await
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")));
-        found.push(answer?.into_inner().kvs);
+fn read_all(server: &Server) -> [Result<Vec<KeyValue>, Status>; 2] {
+    [0, WRITES as i64 / 2]
+        .map(|revision| block_on(async { read(server.channel(), b"k", b"l", revision).await }))
+}
+
+/// Returns how many of the `expected` keys cannot be read. The others must be right.
+fn count_unreadable(server: &Server, expected: &[KeyValue]) -> usize {
+    let (first, end) = (
+        &expected[0].key,
+        [&expected[expected.len() - 1].key[..], &[0]].concat(),
+    );
+    match block_on(async { read(server.channel(), first, &end, 0).await }) {
+        Ok(found) => {
+            assert!(found == expected, "wrong data was served");
+            0
+        }
+        Err(_) if expected.len() == 1 => 1,
+        Err(_) => expected
+            .chunks(expected.len().div_ceil(2))
+            .map(|half| count_unreadable(server, half))
+            .sum(),
     }
-    Ok(found)
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -107,25 +149,30 @@ fn copy(from: &Path, to: &Path) {
     assert!(copied.expect("cp runs").success());
 }
 
-/// Groups the non-empty files by kind: WAL segments are one group, and each kind of engine file is another.
-fn kinds(dir: &Path) -> BTreeMap<PathBuf, Vec<PathBuf>> {
-    let mut kinds: BTreeMap<PathBuf, Vec<PathBuf>> = BTreeMap::new();
+/// Groups the non-empty files by kind.
+fn kinds(dir: &Path) -> BTreeMap<String, Vec<PathBuf>> {
+    let mut kinds: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
     for path in files_below(dir) {
         if fs::metadata(&path).is_ok_and(|metadata| metadata.len() > 0) {
-            let parent = path.parent().unwrap_or(dir).to_path_buf();
-            let alone = parent.ends_with("snap") || parent.ends_with("db");
-            let kind = if alone { path.clone() } else { parent };
-            kinds.entry(kind).or_default().push(path);
+            let catalog = path.iter().find(|part| *part == "catalog");
+            let kind = catalog
+                .or(path.extension())
+                .or(path.file_name())
+                .expect("a name");
+            kinds
+                .entry(kind.display().to_string())
+                .or_default()
+                .push(path);
         }
     }
     kinds
 }
 
-/// Flips one bit in a random file of a random kind, not in the zeros at its end. Returns a description of the flip.
+/// Flips one bit in a random file of a random kind, not in the zeros at its end. Returns the kind.
 fn flip(dir: &Path) -> String {
     let kinds = kinds(dir);
     let kind = fastrand::usize(..kinds.len());
-    let files = kinds.values().nth(kind).expect("a kind of file");
+    let (kind, files) = kinds.into_iter().nth(kind).expect("a kind of file");
     let path = &files[fastrand::usize(..files.len())];
     let bytes = fs::read(path).expect("a readable file");
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) + 1;
@@ -135,25 +182,80 @@ fn flip(dir: &Path) -> String {
     file.write_all_at(&[bytes[offset] ^ 1 << bit], offset as u64)
         .expect("a writable file");
     let name = path.strip_prefix(dir).unwrap_or(path);
-    format!("bit {bit} at {offset} of {}", name.display())
+    println!("bit {bit} at {offset} of {}", name.display());
+    kind
 }
 
-fn try_flip(saved: &Path, dir: &Path, expected: &[Vec<KeyValue>]) -> (Outcome, String) {
-    let mut server = Server::prepare(dir, &[]);
-    copy(saved, &server.data_dir());
-    let what = flip(&server.data_dir());
-    server.spawn();
-    if let Err(status) = server.wait_ready_or_end() {
-        assert!(!status.success(), "{what}: ended as if all were well");
-        return (Outcome::Refused, what);
-    }
-    let found = block_on(async { read_all(server.channel()).await });
-    let outcome = match found {
-        Err(_) => Outcome::ReadFailed,
-        Ok(found) if found == expected => Outcome::Harmless,
-        Ok(_) => Outcome::WrongData,
+/// Replaces the data of a stopped member by what `salvage` saves, and starts it. Returns the report.
+pub(super) fn salvage(server: &mut Server) -> String {
+    let (dir, url) = (server.data_dir(), server.peer_url());
+    let run = |line: &str| {
+        let output = shell::run(&format!("cd {}/.. && {line}", dir.display()), false);
+        assert!(output.status.success(), "{line}: {}", shell::text(&output));
+        shell::text(&output)
     };
-    (outcome, what)
+    let state = || run("find data -printf '%p %s %T@ %C@\\n'");
+    let (before, report) = (state(), run("kv utl salvage data salvaged.db"));
+    assert_eq!(state(), before, "the directory has changed");
+    run(&format!(
+        "rm -r data && kv utl snapshot restore salvaged.db --data-dir=data --initial-cluster=default={url} \
+         --initial-advertise-peer-urls={url} && rm salvaged.db"
+    ));
+    server.restart();
+    report
+}
+
+/// Returns true if the report of a salvage says that the change of `kv` is lost.
+fn is_reported(report: &str, kv: &KeyValue) -> bool {
+    report.lines().any(|line| {
+        let numbers = line.split([' ', '.']).filter_map(|word| word.parse().ok());
+        let numbers: Vec<i64> = numbers.collect();
+        line.contains(&format!("\"{}\"", String::from_utf8_lossy(&kv.key)))
+            || line.contains("unknown keys")
+                && (numbers[0]..=numbers[numbers.len() - 1]).contains(&kv.mod_revision)
+    })
+}
+
+/// Starts a damaged member, or salvages it. Also returns the number of lost keys.
+fn recover(server: &mut Server, expected: &[Vec<KeyValue>; 2]) -> (Outcome, usize) {
+    server.spawn();
+    let Err(status) = server.wait_ready_or_end() else {
+        let found = read_all(server);
+        for (found, expected) in found.iter().zip(expected) {
+            assert!(
+                found.iter().all(|found| found == expected),
+                "wrong data was served"
+            );
+        }
+        return match found {
+            [Ok(_), Ok(_)] => (Outcome::Harmless, 0),
+            _ => (Outcome::ReadFailed, count_unreadable(server, &expected[0])),
+        };
+    };
+    assert!(!status.success(), "it ended as if all were well");
+    assert!(server.log().contains("kv utl salvage"), "{}", server.log());
+    let report = salvage(server);
+    let [found, older] = read_all(server);
+    let found = found.expect("the current keys");
+    if report.contains("Nothing is lost") {
+        assert!(
+            [found, older.expect("the history")] == *expected,
+            "{report}"
+        );
+        return (Outcome::Salvaged, 0);
+    }
+    let mut found = BTreeMap::from_iter(found.into_iter().map(|kv| (kv.key, kv.value)));
+    let lost = expected[0]
+        .iter()
+        .filter(|kv| found.remove(&kv.key).as_ref() != Some(&kv.value));
+    let lost = lost
+        .inspect(|kv| assert!(is_reported(&report, kv), "{:?}: {report}", kv.key))
+        .count();
+    assert!(
+        found.is_empty() || report.contains("although it was deleted"),
+        "{report}"
+    );
+    (Outcome::SalvagedWithLoss, lost + found.len())
 }
 
 #[test]
@@ -168,24 +270,41 @@ fn flipped_bits_are_never_served() {
     }
     let mut server = Server::start(
         &dir.path().join("whole"),
-        &["--snapshot-count=200", "--index-checkpoint-records=100"],
+        &[
+            "--snapshot-count=200",
+            "--snapshot-catchup-entries=10",
+            "--index-checkpoint-records=100",
+        ],
     );
     block_on(async { load(server.channel()).await });
-    let expected = block_on(async { read_all(server.channel()).await }).expect("an answer");
+    let expected = read_all(&server).map(|keys| keys.expect("an answer"));
     let (killed, stopped) = (dir.path().join("killed"), dir.path().join("stopped"));
     server.kill();
     copy(&server.data_dir(), &killed);
     server.restart();
     server.stop();
     copy(&server.data_dir(), &stopped);
-    let mut outcomes: BTreeMap<Outcome, usize> = BTreeMap::new();
+    let (mut outcomes, mut most_lost) = (BTreeMap::<String, BTreeMap<Outcome, usize>>::new(), 0);
     for round in 0..flips {
-        let saved = if round % 2 == 0 { &killed } else { &stopped };
-        let (outcome, what) = try_flip(saved, &dir.path().join("flipped"), &expected);
-        assert_ne!(outcome, Outcome::WrongData, "wrong data was served: {what}");
-        *outcomes.entry(outcome).or_default() += 1;
+        let mut server = Server::prepare(&dir.path().join("flipped"), &[]);
+        copy(
+            if round % 2 == 0 { &killed } else { &stopped },
+            &server.data_dir(),
+        );
+        if round % 4 < 2 {
+            fs::remove_file(server.data_dir().join("member/snap/index")).ok();
+        }
+        let kind = flip(&server.data_dir());
+        let (outcome, lost) = recover(&mut server, &expected);
+        assert!(lost <= ALL_KEYS / 100, "{lost} keys are lost");
+        most_lost = most_lost.max(lost);
+        *outcomes
+            .entry(kind)
+            .or_default()
+            .entry(outcome)
+            .or_default() += 1;
     }
-    println!("{flips} flips: {outcomes:?}");
+    println!("{flips} flips, at most {most_lost} keys lost: {outcomes:?}");
 }
 
 /// Writes a checkpoint at each stop, so that the next start does not read the records.
@@ -313,7 +432,7 @@ async fn doctor_reports_damage_on_two_members_and_the_quorum_stays() {
     // A damaged member considers a repair each second.
     for _ in 0..20 {
         eventually("a put", async || put(&cluster.servers[2], 0, 1).await).await;
-        inject_delay_async(std::time::Duration::from_millis(200)).await;
+        inject_delay_async(Duration::from_millis(200)).await;
     }
 }
 

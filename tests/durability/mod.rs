@@ -4,4 +4,5 @@ mod bit_flips;
 mod crashes;
 mod disk_faults;
 mod growth;
+mod salvage;
 mod versions;

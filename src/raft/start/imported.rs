@@ -56,7 +56,7 @@ impl Imported {
     }
 
     pub fn write(&self, records: Batch) -> Result<(), Fault> {
-        write(&self.tables, records)
+        self.tables.load(records)
     }
 
     /// Appends the next entry to the log.
@@ -78,16 +78,6 @@ impl Imported {
         close_log(&self.log, term + TERM_GAP, self.member_id, committed)?;
         close_tables(&self.dir, &self.tables, last, self.applied)
     }
-}
-
-/// Adds records to the tables of a new member.
-pub(super) fn write(tables: &Tables, records: Batch) -> Result<(), Fault> {
-    tables.write(records, 0);
-    // Failed tables would buffer all further records. A flush returns their fault.
-    if tables.has_ended() {
-        tables.flush()?;
-    }
-    Ok(())
 }
 
 /// Completes the tables of a new member with the batch `last`, which records the `applied` entry.

@@ -4,6 +4,6 @@ pub(crate) mod data_dir;
 pub(crate) mod imported;
 pub(crate) mod initial;
 pub(crate) mod open;
-mod pair;
+pub(crate) mod pair;
 pub(crate) mod restore;
 pub(crate) mod stopped;

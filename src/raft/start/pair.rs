@@ -13,22 +13,24 @@ use tracing::warn;
 
 use crate::start::data_dir::DataDir;
 
-/// Rejects a log and tables with different numbers. Writes the number where it is missing.
+/// Rejects a log and tables with different numbers. Returns their numbers, and changes nothing.
+pub fn check_pair(disk: &dyn Disk, wal: &Path, snap: &Path) -> Result<[Option<u64>; 2], Fault> {
+    match [wal, snap].map(|dir| read(disk, dir)) {
+        [Some(log), Some(data)] if log != data => Err(Fault::WrongFiles(format!(
+            "the log in {} does not belong to the data in {}: one of them comes from another member, or from an \
+             older copy; put the right one back",
+            wal.display(),
+            snap.display()
+        ))),
+        known => Ok(known),
+    }
+}
+
+/// Like [`check_pair`], but writes the number where it is missing.
 pub(crate) fn check(disk: &dyn Disk, dir: &DataDir) -> Result<(), Fault> {
     let dirs = [&*dir.wal, &*dir.snap];
-    let known = dirs.map(|dir| read(disk, dir));
-    let number = match known {
-        [Some(log), Some(data)] if log != data => {
-            return Err(Fault::WrongFiles(format!(
-                "the log in {} does not belong to the data in {}: one of them comes from another member, or from an \
-                 older copy; put the right one back",
-                dir.wal.display(),
-                dir.snap.display()
-            )));
-        }
-        [Some(number), _] | [None, Some(number)] => number,
-        [None, None] => fastrand::u64(..),
-    };
+    let known = check_pair(disk, &dir.wal, &dir.snap)?;
+    let number = known[0].or(known[1]).unwrap_or_else(|| fastrand::u64(..));
     for (place, _) in dirs.iter().zip(known).filter(|(_, known)| known.is_none()) {
         if let Err(fault) = write(disk, place, number) {
             // Failing to write the `pair` file is not fatal: nothing else has changed, and the next start tries again.

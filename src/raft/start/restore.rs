@@ -175,7 +175,7 @@ impl Planned {
         info!("Trimming membership information from the backend...");
         let found = snapshot(&mut |mut records| {
             founding::forget_cluster(&mut records);
-            imported::write(&tables, records)
+            tables.load(records)
         })?;
         if found != *status {
             return Err(Fault::damaged("snapshot", "the file changed during the restore").into());

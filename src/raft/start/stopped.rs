@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kv_base::tables::{Batch, Budget, Memory, Pair, Table, View};
 use kv_base::{Fault, tables};
-use kv_state::machine::{Context, Machine};
+use kv_state::machine::{Command, Context, Machine, command};
 use kv_storage::disk::RealDisk;
 use kv_storage::tables::Tables;
 use kv_storage::wal::{Position, Wal};
@@ -89,7 +89,7 @@ impl Stopped {
         let next = |machine: &Machine| machine.applied().map_or(0, |applied| applied.index + 1);
         while next(&machine) <= self.last.index {
             for record in self.read(next(&machine))? {
-                let writes = apply(&mut machine, &view, &record)?;
+                let writes = apply_entry(&mut machine, &view, &record)?;
                 view.memory.commit(&writes);
             }
         }
@@ -111,7 +111,24 @@ impl Stopped {
     }
 }
 
-fn apply(machine: &mut Machine, view: &dyn View, record: &wal::Entry) -> Result<Batch, Fault> {
+/// Returns true if a log entry has a transaction, or cannot be decoded.
+pub fn has_transaction(record: &wal::Entry) -> bool {
+    entry::decode(record).map_or(true, |entry| {
+        let mut proposals = entry
+            .payload
+            .batch
+            .iter()
+            .flat_map(|batch| batch.proposals());
+        proposals.any(|proposal| matches!(command::of(proposal), Some(Command::Txn(_))))
+    })
+}
+
+/// Applies the next entry of a stopped member's log, and returns its writes.
+pub fn apply_entry(
+    machine: &mut Machine,
+    view: &dyn View,
+    record: &wal::Entry,
+) -> Result<Batch, Fault> {
     let entry = entry::decode(record).map_err(|error| Fault::damaged("the log", error.to_string()));
     let payload = entry?.payload;
     let context = Context {

@@ -8,6 +8,7 @@ mod files;
 mod generation;
 mod history;
 mod journal;
+mod salvage;
 mod segment;
 
 use std::ops::Range;
@@ -28,6 +29,7 @@ pub use self::files::exists;
 use self::files::{Files, Rewrite, Stored};
 use self::generation::{Change, Generation};
 use self::history::LastBlock;
+pub use self::salvage::{Remains, Salvaged};
 use self::segment::Key;
 use crate::disk::{Disk, RealDisk};
 use crate::successor::{Ready, Replaced};
@@ -190,6 +192,12 @@ impl Tables {
         } else if before == 0 {
             shared.schedule(shared.options.interval);
         }
+    }
+
+    /// Like [`Tables::write`], for tables without a log. Fails once they have failed, so that no more data is buffered.
+    pub fn load(&self, batch: Batch) -> Result<()> {
+        self.write(batch, 0);
+        self.shared.ended.get().cloned().map_or(Ok(()), Err)
     }
 
     fn stored(&self) -> Arc<Stored> {

@@ -34,8 +34,8 @@ const DIRECTORY_BYTES: usize = 8;
 /// A block is larger than this only if it has a single record.
 const BLOCK_BYTES: usize = 8 << 10;
 
-/// Each record of a block has a bit in [`Block::live`]. The remaining bit is [`LOST`].
-const BLOCK_RECORDS: usize = 63;
+/// A damaged directory makes this many records unreadable. Each has a bit in [`Block::live`], and so has [`LOST`].
+const BLOCK_RECORDS: usize = 48;
 
 /// Marks a block whose directory was damaged when one of its records had to be deleted or moved. The block is never
 /// read again. If the damage was transient, it would otherwise return a deleted record. Only the index of the keys knows

@@ -16,6 +16,7 @@
 mod index;
 mod record;
 mod recover;
+mod salvage;
 mod segment;
 mod writer;
 
@@ -27,6 +28,7 @@ use bytes::Bytes;
 use kv_base::Fault;
 use kv_base::tables::Result;
 
+pub use self::salvage::salvage;
 use self::segment::{Header, parse_name};
 pub use self::segment::{PAIR, is_own};
 pub use self::writer::Wal;

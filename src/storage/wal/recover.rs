@@ -135,6 +135,15 @@ impl Listing {
 
 /// Reads the log's state from its last segment, which starts with the state of all earlier ones. Changes nothing.
 pub(crate) fn read_state(disk: &dyn Disk, path: &Path) -> Result<State> {
+    read_records(disk, path, &mut drop)
+}
+
+/// Like [`read_state`], but also visits the records, up to any damage.
+pub(crate) fn read_records(
+    disk: &dyn Disk,
+    path: &Path,
+    visit: &mut dyn FnMut(Record),
+) -> Result<State> {
     let segment = Segment::read(disk, path)?;
     let mut state = State {
         last: segment.header.last,
@@ -142,6 +151,7 @@ pub(crate) fn read_state(disk: &dyn Disk, path: &Path) -> Result<State> {
     };
     scan(disk, &segment, None, &mut |record, _| {
         state.note(&record);
+        visit(record);
         Ok(())
     })?;
     Ok(state)

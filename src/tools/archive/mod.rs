@@ -24,7 +24,6 @@ mod replay;
 mod restore;
 mod run;
 mod s3;
-mod scratch;
 mod segment;
 mod status;
 #[cfg(test)]

@@ -3,36 +3,32 @@
 use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{BufReader, BufWriter, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aws_lc_rs::digest;
 use futures_util::{StreamExt, stream};
 use kv_api::kvpb::FollowChanges;
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::{self, Batch, Table, View};
+use kv_base::tables::{self, Batch, Table};
 use kv_cli::failure::Failure;
 use kv_cli::progress;
 use kv_cli::voice::Voice;
 use kv_client::history::Point;
-use kv_etcd_files::export;
 use kv_runtime::blocking::blocking;
-use kv_state::machine::Machine;
 use kv_state::machine::replay::Replay;
-use kv_state::machine::snapshot::Export;
 use kv_state::mvcc::record::Record;
 use kv_storage::tables::Tables;
 use parking_lot::Mutex;
 
 use super::catalog::{self, BASE, Chain, Moment};
 use super::codec::{self, Key};
-use super::scratch::Scratch;
 use super::segment::{self, Entry, Segment};
 use super::{Archive, Error, Result};
 use crate::etcdutl::database::Database;
+use crate::etcdutl::saved::write_snapshot;
+use crate::etcdutl::scratch::Scratch;
 
 /// How many segments are downloaded at the same time.
 const DOWNLOADS: usize = 8;
@@ -203,7 +199,7 @@ impl State {
         let dir = packed.with_file_name("tables");
         fs::create_dir(&dir)?;
         let tables = Tables::open_offline(&dir)?;
-        let status = database.read(&bar, &mut |batch| write(&tables, batch))?;
+        let status = database.read::<Error>(&bar, &mut |batch| Ok(tables.load(batch)?))?;
         fs::remove_file(snapshot)?;
         let replay = Replay::new(&tables, &status)?;
         bar.finish_and_clear();
@@ -266,7 +262,7 @@ impl State {
                 return Err(Error::damaged(&self.path, reason));
             }
         }
-        write(&self.tables, batch)?;
+        self.tables.load(batch)?;
         if !self.pending.is_empty() {
             return Ok(None);
         }
@@ -277,7 +273,7 @@ impl State {
     }
 
     fn compact(&mut self) -> Result<()> {
-        self.replay.compact(&mut |batch| write(&self.tables, batch))
+        Ok(self.replay.compact(&mut |batch| self.tables.load(batch))?)
     }
 
     /// Returns the current keys after a compaction, in the order of their revisions.
@@ -290,15 +286,6 @@ impl State {
         let live = records.filter(|record| !record.as_ref().is_ok_and(Record::is_tombstone));
         live.map(|record| Ok(record?.kv))
     }
-}
-
-fn write(tables: &Tables, batch: Batch) -> Result<()> {
-    tables.write(batch, 0);
-    // Failed tables would buffer all further records. A flush returns their fault.
-    if tables.has_ended() {
-        tables.flush()?;
-    }
-    Ok(())
 }
 
 fn first_difference(
@@ -314,36 +301,4 @@ fn first_difference(
                 .min_by_key(|kv| kv.mod_revision));
         }
     }
-}
-
-/// Durably writes a snapshot file, as `kv snapshot save` would. All compacted records must have been deleted.
-pub(super) fn write_snapshot(
-    machine: &Machine,
-    view: &dyn View,
-    is_for_etcd: bool,
-    path: &Path,
-) -> Result<()> {
-    let failed = |error| Error::Failed(format!("cannot write the snapshot: {error}"));
-    let mut export = Export::begin(machine);
-    if is_for_etcd {
-        if export::has_v2_data(machine) {
-            kv_cli::remark(
-                "Warning: a snapshot in etcd's format lacks the keys and users of the v2 API.",
-            );
-        }
-        export = export.with_format(export::Database::new(machine, None, |_: &Record| true));
-        while !export.measure(view).map_err(failed)? {}
-    }
-    let mut file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)?;
-    let mut hash = digest::Context::new(&digest::SHA256);
-    while let Some(part) = export.next(view).map_err(failed)? {
-        hash.update(&part);
-        file.write_all(&part)?;
-    }
-    file.write_all(hash.finish().as_ref())?;
-    Ok(file.sync_all()?)
 }

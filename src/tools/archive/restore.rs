@@ -1,6 +1,5 @@
 //! `kv archive restore`: writes the snapshot of one moment. It is exact, or there is no file.
 
-use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -10,8 +9,8 @@ use kv_client::history::{self, Point};
 
 use super::catalog::{Catalog, Chain, Moment};
 use super::replay::Replayer;
-use super::scratch::Scratch;
 use super::{Archive, Error, Location, Result, status};
+use crate::etcdutl::scratch::Scratch;
 
 /// Write a snapshot of the latest or of an earlier moment
 ///
@@ -76,21 +75,14 @@ pub(super) async fn restore(
     request: &Request<'_>,
     file: &Path,
 ) -> Result<(Moment, u64)> {
-    if file.symlink_metadata().is_ok() {
-        return Err(Error::Failed(format!(
-            "{} exists; remove it, or choose another name",
-            file.display()
-        )));
-    }
+    let scratch = Scratch::beside(file)?;
     let catalog = Catalog::read(&archive.bucket).await?;
     let (chain, point) = choose(&catalog, request)?;
-    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
-    let dir = dir.unwrap_or(Path::new("."));
     let explain = |error, intact| match error {
         Error::Damaged(reason) => Error::Damaged(reason + &nearest(&catalog, chain, intact, point)),
         other => other,
     };
-    let loaded = Replayer::load(archive, chain, Scratch::inside(dir)?).await;
+    let loaded = Replayer::load(archive, chain, scratch).await;
     let mut replayer = loaded.map_err(|error| explain(error, None))?;
     let advanced = replayer.advance(point).await;
     let intact = Some(replayer.intact);
@@ -99,8 +91,7 @@ pub(super) async fn restore(
         return Err(explain(Error::Damaged(reason), intact));
     }
     let (temporary, moment, keys) = replayer.save(request.is_for_etcd).await?;
-    fs::rename(temporary, file)?;
-    File::open(dir)?.sync_all()?;
+    Scratch::publish(&temporary, file)?;
     Ok((moment, keys))
 }
 

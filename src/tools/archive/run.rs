@@ -23,12 +23,12 @@ use tokio_util::sync::CancellationToken;
 use super::catalog::{self, Catalog, Chain, History, STARTED};
 use super::feed::{self, Draft, Feed, Resumed};
 use super::metrics::Metrics;
-use super::scratch::Scratch;
 use super::segment::{self, Mark};
 use super::writer::{Base, Plan, Writer};
 use super::{Archive, Error, Location, Result, age, now_ms, parse_duration, verify};
 use crate::adopt::follow::copy;
 use crate::adopt::follow::side::Side;
+use crate::etcdutl::scratch::Scratch;
 
 /// While the store is unavailable, a chain buffers this many bytes. It then stops reading its watch.
 const BUFFER_BYTES: usize = 64 << 20;

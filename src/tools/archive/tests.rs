@@ -18,11 +18,11 @@ use kv_state::machine::snapshot::Status;
 use super::catalog::{Catalog, History};
 use super::feed::Draft;
 use super::restore::Request;
-use super::scratch::Scratch;
 use super::segment::Entry;
 use super::writer::{Base, Plan};
 use super::*;
 use crate::etcdutl::database::Database;
+use crate::etcdutl::scratch::Scratch;
 
 const KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 const OTHER_KEY: &str = "ff0102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
@@ -98,7 +98,8 @@ impl Model {
                 .unwrap();
         }
         tables.commit(&batch);
-        replay::write_snapshot(replay.machine(), &tables, is_for_etcd, path).unwrap();
+        crate::etcdutl::saved::write_snapshot(replay.machine(), &tables, is_for_etcd, path)
+            .unwrap();
     }
 }
 
@@ -581,7 +582,7 @@ fn only_abandoned_scratch_directories_are_removed() {
     let parent = Scratch::new().unwrap();
     let (used, abandoned) = (
         Scratch::inside(&parent.join("")).unwrap(),
-        parent.join(".kv-archive-1"),
+        parent.join(".kv-scratch-1"),
     );
     fs::write(used.join("file"), "").unwrap();
     fs::create_dir_all(abandoned.join("tables")).unwrap();

@@ -6,7 +6,9 @@ mod etcd;
 pub(crate) mod export;
 mod hashkv;
 mod migrate;
+mod salvage;
 pub(crate) mod saved;
+pub(crate) mod scratch;
 mod snapshot;
 
 use std::ffi::OsString;
@@ -72,6 +74,7 @@ enum Command {
     Export(export::Export),
     Hashkv(hashkv::Hashkv),
     Migrate(migrate::Migrate),
+    Salvage(salvage::Salvage),
     Snapshot(snapshot::Snapshot),
     /// Print the version
     #[command(override_usage = "version")]
@@ -131,6 +134,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
         Command::Export(command) => command.run(&globals),
         Command::Hashkv(command) => command.run(&globals),
         Command::Migrate(command) => command.run(&globals),
+        Command::Salvage(command) => command.run(&globals),
         Command::Snapshot(command) => command.run(&globals),
         Command::Version => {
             let (version, api) = (about::VERSION, about::API_VERSION);

@@ -1,10 +1,10 @@
-//! Reads a snapshot file: the snapshot stream, followed by the SHA-256 digest from the server.
+//! Reads and writes a snapshot file: the snapshot stream, followed by the SHA-256 digest from the server.
 
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
-use std::io::Read;
-use std::os::unix::fs::FileExt;
+use std::io::{Read, Write as _};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest;
@@ -12,8 +12,10 @@ use bytes::Bytes;
 use kv_api::snapshot::{DIGEST_BYTES, has_digest};
 use kv_base::tables::{Batch, Budget, Memory, Pair, Table, View, Write};
 use kv_base::{Fault, tables};
-use kv_state::machine::snapshot;
-use kv_state::machine::snapshot::{Import, ReadError, Status};
+use kv_etcd_files::export;
+use kv_state::machine::snapshot::{Export, Import, ReadError, Status};
+use kv_state::machine::{Machine, snapshot};
+use kv_state::mvcc::record::Record;
 use parking_lot::Mutex;
 
 pub(crate) type Sha = [u8; DIGEST_BYTES as usize];
@@ -207,4 +209,35 @@ impl<'a> Cursor<'a> {
         }
         Ok(next)
     }
+}
+
+/// Durably writes a snapshot file, as `kv snapshot save` would. For etcd, all compacted records must have been deleted.
+pub(crate) fn write_snapshot(
+    machine: &Machine,
+    view: &dyn View,
+    is_for_etcd: bool,
+    path: &Path,
+) -> tables::Result<()> {
+    let failed = |error| Fault::Stopped(format!("cannot write the snapshot: {error}"));
+    let unwritten = |error| Fault::io("write", path, error);
+    let mut export = Export::begin(machine);
+    if is_for_etcd {
+        if export::has_v2_data(machine) {
+            kv_cli::remark(
+                "Warning: a snapshot in etcd's format lacks the keys and users of the v2 API.",
+            );
+        }
+        export = export.with_format(export::Database::new(machine, None, |_: &Record| true));
+        while !export.measure(view).map_err(failed)? {}
+    }
+    let mut options = File::options();
+    let file = options.write(true).create_new(true).mode(0o600).open(path);
+    let mut file = file.map_err(unwritten)?;
+    let mut hash = digest::Context::new(&digest::SHA256);
+    while let Some(part) = export.next(view).map_err(failed)? {
+        hash.update(&part);
+        file.write_all(&part).map_err(unwritten)?;
+    }
+    file.write_all(hash.finish().as_ref()).map_err(unwritten)?;
+    file.sync_all().map_err(unwritten)
 }

@@ -1,26 +1,46 @@
 //! Temporary directories. They hold unencrypted data, so only their owner can read them.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use super::{Error, Result};
+use kv_base::Fault;
+use kv_base::tables::Result;
+use kv_storage::disk::{DirLock, Disk, RealDisk};
 
-const PREFIX: &str = ".kv-archive-";
+const PREFIX: &str = ".kv-scratch-";
 
 /// A directory that is removed when this is dropped. If the process is killed, the next one removes it.
-pub(super) struct Scratch {
+pub(crate) struct Scratch {
     path: PathBuf,
-    _lock: File,
+    _lock: DirLock,
 }
 
 impl Scratch {
     /// Creates a directory in `TMPDIR`.
-    pub(super) fn new() -> Result<Scratch> {
+    pub(crate) fn new() -> Result<Scratch> {
         Scratch::inside(&std::env::temp_dir())
     }
 
-    pub(super) fn inside(parent: &Path) -> Result<Scratch> {
+    /// Creates a directory next to `file`, which must not exist. See [`Scratch::publish`].
+    pub(crate) fn beside(file: &Path) -> Result<Scratch> {
+        if file.symlink_metadata().is_ok() {
+            let reason = format!(
+                "{} exists; remove it, or choose another name",
+                file.display()
+            );
+            return Err(Fault::WrongFiles(reason));
+        }
+        Scratch::inside(parent(file))
+    }
+
+    /// Durably renames a temporary file to `file`.
+    pub(crate) fn publish(temporary: &Path, file: &Path) -> Result<()> {
+        RealDisk.rename(temporary, file)?;
+        RealDisk.sync_dir(parent(file))
+    }
+
+    pub(crate) fn inside(parent: &Path) -> Result<Scratch> {
         remove_abandoned(parent);
         let path = parent.join(format!("{PREFIX}{:016x}", fastrand::u64(..)));
         DirBuilder::new()
@@ -28,18 +48,23 @@ impl Scratch {
             .create(&path)
             .map_err(|error| {
                 let (parent, reason) = (parent.display(), kv_cli::reason(&error));
-                Error::Failed(format!(
+                Fault::WrongFiles(format!(
                     "cannot create temporary files in {parent}: {reason}; choose another directory"
                 ))
             })?;
-        let lock = File::open(&path)?;
-        lock.lock()?;
+        let lock = RealDisk.lock(&path)?;
         Ok(Scratch { path, _lock: lock })
     }
 
-    pub(super) fn join(&self, name: &str) -> PathBuf {
+    pub(crate) fn join(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
+}
+
+/// Returns the directory of `file`.
+pub(crate) fn parent(file: &Path) -> &Path {
+    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
+    dir.unwrap_or(Path::new("."))
 }
 
 impl Drop for Scratch {
@@ -54,7 +79,7 @@ fn remove_abandoned(parent: &Path) {
         let path = entry.path();
         if entry.file_name().to_string_lossy().starts_with(PREFIX)
             && fs::read_dir(&path).is_ok_and(|mut files| files.next().is_some())
-            && File::open(&path).is_ok_and(|dir| dir.try_lock().is_ok())
+            && RealDisk.lock(&path).is_ok()
         {
             fs::remove_dir_all(path).ok();
         }

@@ -1,0 +1,57 @@
+//! Reads the end of a damaged log, and changes none of its files.
+
+use std::fs;
+use std::path::Path;
+
+use kv_base::Fault;
+use kv_base::tables::Result;
+
+use super::record::{Record, SECTOR, Sector, classify};
+use super::segment::parse_name;
+use super::{Entry, recover};
+use crate::disk::{Disk, RealDisk, read_remains};
+
+/// Returns the entries from the index `first` on, up to any damage. Also returns true if the log is known to end there.
+/// Each segment is copied to the directory `scratch` for a moment.
+pub fn salvage(dir: &Path, first: u64, scratch: &Path) -> Result<(Vec<Entry>, bool)> {
+    let (mut entries, mut is_whole) = (Vec::<Entry>::new(), false);
+    for path in RealDisk
+        .list(dir)?
+        .iter()
+        .filter(|path| parse_name(path).is_some())
+    {
+        let copy = scratch.join(path.file_name().unwrap_or_default());
+        let written = fs::write(&copy, corrected(read_remains(path)?));
+        written.map_err(|error| Fault::io("write", &copy, error))?;
+        let state = recover::read_records(&RealDisk, &copy, &mut |record| match record {
+            Record::Entry(entry) if entry.index == first + entries.len() as u64 => {
+                entries.push(entry)
+            }
+            Record::Truncate(last) => {
+                entries.retain(|entry| Some(entry.index) <= last.map(|last| last.index))
+            }
+            _ => {}
+        });
+        RealDisk.remove(&copy)?;
+        let last = (first + entries.len() as u64).checked_sub(1);
+        is_whole = state.is_ok_and(|state| state.last.map(|last| last.index) == last);
+    }
+    Ok((entries, is_whole))
+}
+
+/// Corrects the first corrupt sector of a segment, if it has a single flipped bit. That bit would otherwise cost all later
+/// entries. Two valid sectors differ in at least six bits, so the checksum identifies it.
+fn corrected(mut segment: Vec<u8>) -> Vec<u8> {
+    let is_corrupt = |sector: &[u8], index| classify(sector, index) == Sector::Corrupt;
+    let mut sectors = segment.chunks_exact_mut(SECTOR).zip(0..);
+    if let Some((sector, index)) = sectors.find(|(sector, index)| is_corrupt(sector, *index)) {
+        for bit in 0..8 * SECTOR {
+            sector[bit / 8] ^= 1 << (bit % 8);
+            if !is_corrupt(sector, index) {
+                break;
+            }
+            sector[bit / 8] ^= 1 << (bit % 8);
+        }
+    }
+    segment
+}

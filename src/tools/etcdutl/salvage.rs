@@ -1,0 +1,263 @@
+//! `salvage`: writes a snapshot of what is intact in a damaged data directory, and reports the rest.
+//!
+//! The intact records are copied to temporary tables. The log entries after the last flush are then applied to them.
+//!
+//! Invariants:
+//! - No file of the data directory changes.
+//! - A key whose newest record is known to be damaged is deleted. Its older value does not return.
+//! - The history ends at the last damaged record, so a watcher of the restored member misses no change silently.
+//! - The report says that nothing is lost only if the log and all listed records are intact.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use clap::Args;
+use kv_api::kvpb::Origin;
+use kv_api::mvccpb::KeyValue;
+use kv_base::tables::{Batch, Result, Table};
+use kv_base::text::{go, quote_for_shell};
+use kv_cli::failure::Failure;
+use kv_cli::{progress, voice};
+use kv_state::lease::LeaseId;
+use kv_state::machine::Machine;
+use kv_state::mvcc::record::{self, Encoder, Record};
+use kv_state::mvcc::{Revision, compact};
+use kv_storage::disk::{self, RealDisk};
+use kv_storage::tables::{Remains, Salvaged, Tables};
+use kv_storage::wal;
+
+use super::scratch::{self, Scratch};
+use super::{Globals, database, saved};
+
+/// Write a snapshot of all that is intact in a damaged data directory
+///
+/// Use it if a single member cannot start, and there is no recent backup. It lists what is lost, and does not change the
+/// directory. The disk of the snapshot needs space for twice the database.
+#[derive(Debug, Args)]
+#[command(override_usage = "salvage <directory> <filename> [options]", next_help_heading = voice::OWN)]
+pub(super) struct Salvage {
+    #[arg(value_name = "directory")]
+    data_dir: PathBuf,
+
+    #[arg(value_name = "filename")]
+    file: PathBuf,
+
+    /// Directory of the write-ahead log (default: inside the data directory)
+    #[arg(long, value_name = "string")]
+    wal_dir: Option<PathBuf>,
+}
+
+impl Salvage {
+    pub(super) fn run(self, globals: &Globals) -> std::result::Result<(), Failure> {
+        let (data_dir, wal) =
+            kv_etcd_files::dirs::own_dirs(&self.data_dir, self.wal_dir.as_deref());
+        let (member, wal, snap) = kv_raft::member_dirs(&data_dir, wal.as_deref());
+        let real = |dir: &Path| dir.canonicalize().unwrap_or(dir.into());
+        let refused = |reason| {
+            Err(Failure::error(format!(
+                "cannot salvage {}: {reason}",
+                data_dir.display()
+            )))
+        };
+        if !snap.is_dir() || snap.join("db").is_file() {
+            return refused("it has no data of kv; pass the member's data directory");
+        } else if !wal.is_dir() {
+            return refused(
+                "its log is missing; pass the member's --wal-dir, or an empty one if the log is lost",
+            );
+        } else if real(scratch::parent(&self.file)).starts_with(real(&self.data_dir)) {
+            return refused("the snapshot would be inside it; choose another directory");
+        }
+        let _lock = database::retry_while_in_use(globals.timeout, || disk::lock_dir(&member))?;
+        let bar = progress::time(globals.voice, format!("reading {}", data_dir.display()));
+        let report = salvage(&snap, &wal, &self.file);
+        bar.finish_and_clear();
+        kv_cli::write(report.map_err(Failure::error)?.as_bytes())
+    }
+}
+
+/// Writes the snapshot `file`, and returns the report.
+fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<String> {
+    kv_raft::check_pair(&RealDisk, wal, snap)?;
+    let (remains, scratch) = (Remains::read(snap)?, Scratch::beside(file)?);
+    let tables = Tables::open_offline(&scratch.join("tables"))?;
+    tables.load(remains.small_tables())?;
+    let flushed = Machine::restore(&tables, &Default::default())?;
+    let next = flushed.applied().map_or(0, |last| last.index + 1);
+    let (mut entries, is_log_whole) = wal::salvage(wal, next, &scratch.join(""))?;
+
+    let mut losses = Losses::default();
+    // The log can replace the end of the journal.
+    if remains.is_journal_whole || is_log_whole && remains.has_listed_segments() {
+        remains.listed_records(&mut |found| tables.load(losses.copy(found)?))?;
+    } else {
+        remains.all_records(&mut |found| tables.load(losses.copy(found)?))?;
+        (losses.journal, losses.history) = (true, losses.last.main);
+        entries.clear();
+    }
+    losses.end_gap(losses.last.main + losses.gap);
+    if losses.history > flushed.store.compacted().max(0) {
+        let mut batch = Batch::default();
+        compact::begin_at(&mut batch, losses.history);
+        tables.load(batch)?;
+    }
+
+    let mut machine = Machine::restore(&tables, &Default::default())?;
+    losses.log = !is_log_whole || losses.journal;
+    for entry in &entries {
+        // Without all keys, a comparison could have another result than it had.
+        if losses.has_keys() && kv_raft::has_transaction(entry) {
+            losses.log = true;
+            break;
+        }
+        tables.load(kv_raft::apply_entry(&mut machine, &tables, entry)?)?;
+    }
+    let temporary = scratch.join("snapshot");
+    saved::write_snapshot(&machine, &tables, false, &temporary)?;
+    Scratch::publish(&temporary, file)?;
+    Ok(losses.report(&machine, &quote_for_shell(&file.to_string_lossy())))
+}
+
+/// What the snapshot lacks.
+#[derive(Default)]
+struct Losses {
+    /// The keys whose newest record is damaged, with its revision.
+    keys: BTreeMap<Bytes, i64>,
+    /// The first and the last revision of each run of damaged records whose keys are unknown.
+    revisions: Vec<(i64, i64)>,
+    /// The changes before this revision are incomplete.
+    history: i64,
+    /// Whether the end of the log is lost, and whether that of the journal is.
+    log: bool,
+    journal: bool,
+    /// The lease of each current key that has one.
+    leases: BTreeMap<Bytes, i64>,
+    /// The last copied record, and the number of later ones of which nothing is known.
+    last: Revision,
+    gap: i64,
+}
+
+impl Losses {
+    /// Takes the next record, and returns what the snapshot gets for it.
+    fn copy(&mut self, found: Salvaged) -> Result<Batch> {
+        let mut batch = Batch::default();
+        let (at, kv, bytes) = match found {
+            Salvaged::Intact(key, bytes) => {
+                let Record { at, kv, .. } = Record::parse(&key, bytes.clone())?;
+                (at, kv, Some(bytes))
+            }
+            Salvaged::Damaged(None, _) => {
+                self.gap += 1;
+                return Ok(batch);
+            }
+            Salvaged::Damaged(Some(key), bytes) => (
+                record::parse_key(&key)?,
+                record::metadata(bytes).unwrap_or_default(),
+                None,
+            ),
+        };
+        // Segments overlap after an interrupted rewrite.
+        if at <= self.last {
+            return Ok(batch);
+        }
+        self.end_gap(at.main - i64::from(at.sub == 0));
+        self.last = at;
+        self.keys.remove(&kv.key);
+        self.leases.remove(&kv.key);
+        if kv.lease != 0 {
+            self.leases
+                .insert(Bytes::copy_from_slice(&kv.key), kv.lease);
+        }
+        if let Some(bytes) = bytes.or_else(|| self.lose(at.main, kv)) {
+            batch.put(Table::Revisions, record::key(at).to_vec(), bytes);
+        }
+        Ok(batch)
+    }
+
+    /// Notes a damaged record. Returns a tombstone in its place, if its key is known.
+    fn lose(&mut self, revision: i64, KeyValue { key, version, .. }: KeyValue) -> Option<Bytes> {
+        self.history = revision;
+        if key.is_empty() {
+            self.revisions.push((revision, revision));
+            return None;
+        }
+        if version > 0 {
+            self.keys.insert(key.clone(), revision);
+        }
+        let deleted = KeyValue {
+            key,
+            ..KeyValue::default()
+        };
+        Some(Encoder::new(&Origin::default()).stored(&deleted))
+    }
+
+    /// Notes the records of which nothing is known. They have no revision after `last`.
+    fn end_gap(&mut self, last: i64) {
+        if std::mem::take(&mut self.gap) > 0 {
+            self.revisions.push((self.last.main.max(2), last));
+            self.history = last;
+        }
+    }
+
+    fn has_keys(&self) -> bool {
+        !self.keys.is_empty() || !self.revisions.is_empty()
+    }
+
+    fn report(&self, machine: &Machine, file: &str) -> String {
+        let (revision, keys) = (machine.store.revision(), machine.store.live_keys());
+        let (leases, users) = (machine.lessor.len(), machine.auth.users().len());
+        let mut lost = Vec::new();
+        for (key, revision) in &self.keys {
+            lost.push(format!(
+                "the value of {} at revision {revision}. No older value replaces it.",
+                go::quote(key)
+            ));
+        }
+        for (first, last) in &self.revisions {
+            let revisions = if first < last {
+                format!("revisions {first} to {last}")
+            } else {
+                format!("revision {last}")
+            };
+            lost.push(format!(
+                "changes of unknown keys at {revisions}. Such a key is missing, has an older value, or exists although it was deleted."
+            ));
+        }
+        if self.journal {
+            lost.push("the journal. Leases, users, roles and v2 keys are missing or older. Deleted keys may exist again.".into());
+            let ids = self
+                .leases
+                .values()
+                .filter(|id| !machine.lessor.exists(LeaseId(**id)));
+            let lease = |id| format!("lease {id:016x}. Its keys no longer expire.");
+            lost.extend(BTreeSet::from_iter(ids).into_iter().map(lease));
+        }
+        if self.log {
+            lost.push(format!("any changes of keys, leases and users after revision {revision}. They may have older values."));
+        }
+        if self.history > 0 {
+            lost.push(format!("the history up to revision {}.", self.history));
+        }
+        let mut text = String::from_iter(lost.iter().map(|what| format!("Lost: {what}\n")));
+        text += match (self.log, machine.auth.is_enabled()) {
+            _ if lost.is_empty() => "Nothing is lost.\n",
+            (false, _) => "All leases and users are intact.\n",
+            (true, true) => {
+                "Warning: authentication is on, but permissions and passwords may be older. Check them.\n"
+            }
+            (true, false) => {
+                "Warning: AUTHENTICATION IS OFF in the snapshot. If it was on, turn it on before clients can connect.\n"
+            }
+        };
+        let flags = if lost.is_empty() {
+            ""
+        } else {
+            " --bump-revision=1000000000 --mark-compacted"
+        };
+        format!(
+            "Salvaged revision {revision} to {file}: {keys} keys, {leases} leases, {users} users.\n{text}\
+             Next, with the member's --name and cluster flags:\n  kv utl snapshot restore {file} --data-dir=NEW{flags}\n"
+        )
+    }
+}
