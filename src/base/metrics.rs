@@ -260,6 +260,7 @@ table! {
     DATA_REPLACED: IntGauge = gauge("kv_damage_repaired_timestamp_seconds", "When damaged data was last replaced by that of the other members; 0 if no saved files show a repair");
     STALLED: IntGauge = gauge("kv_stalled", "1 if the log, a thread or the state machine has made no progress for several seconds");
     QUOTA_RECOVERIES: IntCounterVec = counters("kv_quota_recoveries_total", "Actions that this member took to stay within its quota", &["action"]);
+    QUOTA_RECOVERY_TIME: IntGauge = gauge("kv_quota_recovery_seconds", "During a NOSPACE alarm, about when this member clears it; -1 if it will not");
     CLIENT_CALLS: IntCounterVec = counters("kv_client_calls_total", "Calls of each client", CLIENT);
     CLIENT_REJECTED: IntCounterVec = counters("kv_client_rejected_total", "Calls and watches that were rejected for lack of memory", CLIENT);
     CLIENT_WORK: CounterVec = real_counters("kv_client_work_seconds_total", "Time that threads have worked for each client", CLIENT);

@@ -58,6 +58,9 @@ impl Default for Options {
 /// A read of this many records or more can take several milliseconds. An async task does it on a blocking thread.
 pub const SLOW_READ_RECORDS: usize = 64;
 
+/// The bytes that a stored record takes in addition to its value.
+pub const RECORD_OVERHEAD: usize = segment::ENTRY_BYTES;
+
 /// How often a flush checks whether the log entries of its writes are durable.
 const LOG_POLL: Duration = Duration::from_millis(1);
 

@@ -26,7 +26,7 @@ pub(super) const KEY_BYTES: usize = 12;
 pub(super) type Key = [u8; KEY_BYTES];
 
 /// The bytes of one record in the directory.
-const ENTRY_BYTES: usize = KEY_BYTES + 8;
+pub(super) const ENTRY_BYTES: usize = KEY_BYTES + 8;
 
 /// The bytes of a directory without records.
 const DIRECTORY_BYTES: usize = 8;

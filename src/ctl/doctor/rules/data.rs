@@ -62,12 +62,37 @@ pub(crate) fn no_space(cluster: &Cluster) -> Vec<Finding> {
         "The database has reached its quota, and writes fail",
         format!("alarm NOSPACE of {}", list(&names)),
         format!(
-            "{}\nkv defrag --cluster\nkv alarm disarm\n\
+            "{}\n{}\nkv defrag --cluster\nkv alarm disarm\n\
              To keep the history, start the members with a higher --quota-backend-bytes, and only disarm the alarm.\n\
              To see which keys take the space:  kv du",
+            forecast(cluster),
             compaction(cluster)
         ),
     )]
+}
+
+/// Says whether and when the members clear their NOSPACE alarms.
+fn forecast(cluster: &Cluster) -> String {
+    let alarms = cluster
+        .alarms
+        .iter()
+        .filter(|alarm| alarm.alarm() == AlarmType::Nospace);
+    let times = alarms.map(|alarm| {
+        let node = cluster
+            .running()
+            .find(|node| node.id() == Some(alarm.member_id))?;
+        u64::try_from(node.metrics.get("kv_quota_recovery_seconds")? as i64).ok()
+    });
+    match Option::<Vec<u64>>::from_iter(times) {
+        None => "The cluster will not recover by itself.".into(),
+        Some(times) if times.contains(&0) => {
+            "The members are still checking whether they can recover by themselves.".into()
+        }
+        Some(times) => format!(
+            "The cluster will recover by itself within about {} s. To recover at once, take these steps.",
+            times.iter().max().unwrap_or(&0)
+        ),
+    }
 }
 
 pub(crate) fn corrupt(cluster: &Cluster) -> Vec<Finding> {

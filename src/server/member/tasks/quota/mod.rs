@@ -7,16 +7,20 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
-use kv_base::{Uptime, metrics};
+use kv_base::tables::{self, Table};
+use kv_base::{Fault, Uptime, metrics};
+use kv_raft::Node;
 use kv_runtime::blocking::blocking;
 use kv_state::machine::Command;
+use kv_state::mvcc::record::Record;
+use kv_storage::tables::RECORD_OVERHEAD;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -43,8 +47,11 @@ const HIGH_PERCENT: u64 = 80;
 const LOW_PERCENT: u64 = 60;
 /// Below this share of the quota, a member has space again.
 const CLEAR_PERCENT: u64 = 90;
-/// A defragmentation must free this share of the quota.
-const UNUSED_PERCENT: u64 = 5;
+/// A compaction or a defragmentation must free this share of the quota, unless less avoids or ends an alarm.
+const GAIN_PERCENT: u64 = 5;
+
+/// The value of the metric `kv_quota_recovery_seconds` if only an operator can end the alarm.
+const NEVER: i64 = -1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
@@ -75,6 +82,7 @@ impl Action {
 pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let quota = member.config.quota.limit();
     let Some(quota) = quota.filter(|_| member.config.quota_recovery) else {
+        metrics::QUOTA_RECOVERY_TIME.set(NEVER);
         return stop.cancelled().await;
     };
     // Export the series from the start, so that Prometheus sees the first action as an increase.
@@ -106,6 +114,8 @@ struct Recovery {
     /// The revision at each step, back to the last step that is [`KEPT_HISTORY`] old. The stored times are not enough:
     /// imported changes have none, and wall clocks can be wrong.
     seen: VecDeque<(Uptime, i64)>,
+    /// The last results of [`Recovery::gain`], by the finished compaction and the revision.
+    gains: BTreeMap<(i64, i64), u64>,
 }
 
 impl Recovery {
@@ -118,6 +128,7 @@ impl Recovery {
             next_defragmentation: Uptime::default(),
             has_space_since: None,
             seen: VecDeque::new(),
+            gains: BTreeMap::new(),
         }
     }
 
@@ -142,6 +153,7 @@ impl Recovery {
         } else if self.defragment(now).await? {
             Action::Defragment
         } else {
+            metrics::QUOTA_RECOVERY_TIME.set(self.forecast(now).await?);
             return Ok(None);
         };
         let counter = metrics::QUOTA_RECOVERIES.with_label_values(&[action.label()]);
@@ -188,21 +200,15 @@ impl Recovery {
 
     /// Compacts the older half of the history, if the data is too large. The last compaction must be reclaimed.
     async fn compact(&mut self, now: Uptime) -> Result<bool, Error> {
-        let node = &self.member.node;
+        let node = self.member.node.clone();
         let percent = if std::mem::take(&mut self.is_compacting) {
             LOW_PERCENT
         } else {
             HIGH_PERCENT
         };
-        let (reclaimed, has_old_versions) = node.query_local(|machine| {
-            let store = &machine.store;
-            (
-                store.compaction_finished(),
-                store.records() > store.live_keys(),
-            )
-        });
+        let reclaimed = node.query_local(|machine| machine.store.compaction_finished());
         let is_large = || self.reaches(node.tables().live(), percent);
-        if now < self.next_compaction || !has_old_versions || !is_large() {
+        if now < self.next_compaction || !is_large() {
             return Ok(false);
         }
         // Deleted records count as live until they are flushed.
@@ -223,6 +229,18 @@ impl Recovery {
         let revision = half.min(limit);
         // If another member has just compacted, that may free enough.
         if revision <= moment.oldest || moment.oldest > reclaimed.max(1) {
+            return Ok(false);
+        }
+        let live = node.tables().live();
+        let worthwhile = match self.excess(live) {
+            0 => self
+                .quota
+                .saturating_sub(live)
+                .clamp(self.share(1), self.share(GAIN_PERCENT)),
+            excess => excess,
+        };
+        if self.gain(limit).await? < worthwhile {
+            self.next_compaction = now + PAUSE;
             return Ok(false);
         }
         let request = CompactionRequest {
@@ -248,13 +266,58 @@ impl Recovery {
         let unused = size.saturating_sub(tables.live());
         if now < self.next_defragmentation
             || !self.reaches(size, HIGH_PERCENT)
-            || unused < self.share(UNUSED_PERCENT)
+            || unused < self.share(GAIN_PERCENT) && !(1..=unused).contains(&self.excess(size))
         {
             return Ok(false);
         }
         self.next_defragmentation = now + PAUSE;
         blocking(move || tables.defragment()).await?;
         Ok(true)
+    }
+
+    /// Returns about how many seconds this member needs to clear its alarm, [`NEVER`], or 0 if there is no alarm.
+    async fn forecast(&mut self, now: Uptime) -> Result<i64, Error> {
+        let (node, revision) = (self.member.node.clone(), self.member.store.revision());
+        if !node.cluster().has_alarm(AlarmType::Nospace) {
+            return Ok(0);
+        }
+        let excess = self.excess(node.tables().live());
+        if !self.has_alarm() || excess > 0 && self.gain(revision).await? < excess {
+            return Ok(NEVER);
+        }
+        let written = self.seen.iter().find(|(_, seen)| *seen == revision);
+        let freed = match excess {
+            0 => self.next_defragmentation,
+            _ => written.map_or(now, |(time, _)| *time) + KEPT_HISTORY + PAUSE,
+        };
+        Ok((freed.saturating_sub(now) + CLEAR_AFTER).as_secs() as i64)
+    }
+
+    /// Returns the bytes that a compaction at `revision` would free.
+    async fn gain(&mut self, revision: i64) -> Result<u64, Fault> {
+        let node = self.member.node.clone();
+        let key = (
+            node.query_local(|machine| machine.store.compaction_finished()),
+            revision,
+        );
+        if let Some(gain) = self.gains.get(&key) {
+            return Ok(*gain);
+        }
+        let gain = match blocking(move || obsolete_bytes(&node, revision)).await {
+            // Damage must not keep the member full.
+            Err(fault) if fault.is_damage() => u64::MAX,
+            gain => gain?,
+        };
+        if self.gains.len() == 2 {
+            self.gains.pop_first();
+        }
+        Ok(*self.gains.entry(key).or_insert(gain))
+    }
+
+    /// Returns how many of `bytes` must be freed to clear this member's alarm. 0 without an alarm.
+    fn excess(&self, bytes: u64) -> u64 {
+        let needed = bytes + self.member.node.rejected_bytes() + 1;
+        needed.saturating_sub(self.share(CLEAR_PERCENT)) * u64::from(self.has_alarm())
     }
 
     /// Returns the revision at `index` of [`Recovery::seen`], if it is old enough to be compacted.
@@ -293,4 +356,18 @@ impl Recovery {
             "raise --quota-backend-bytes, or shorten --auto-compaction-retention"
         }
     }
+}
+
+/// Measures the records that a compaction at `revision` would delete. It reads all records, because the index has no sizes.
+fn obsolete_bytes(node: &Node, revision: i64) -> Result<u64, Fault> {
+    let mut bytes = 0;
+    for page in tables::pages(&**node.tables(), Table::Revisions) {
+        for (key, value) in page? {
+            let (size, record) = (RECORD_OVERHEAD + value.len(), Record::parse(&key, value)?);
+            if !node.query_local(|machine| machine.store.survives_compaction(&record, revision)) {
+                bytes += size as u64;
+            }
+        }
+    }
+    Ok(bytes)
 }

@@ -436,3 +436,44 @@ async fn history_without_times_stays_for_five_minutes() {
     assert!(cluster.run(5).await.contains(&Action::Compact));
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn history_stays_if_a_compaction_would_free_little() {
+    let mut cluster = Cluster::start(&[QUOTA]).await;
+    for round in 0..85 {
+        cluster
+            .write(round * PUTS..(round + 1) * PUTS)
+            .await
+            .expect("a write");
+    }
+    cluster.write(0..10).await.expect("a write");
+    assert!(cluster.node(0).size() > QUOTA * HIGH_PERCENT / 100);
+    assert_eq!(cluster.run(100).await, []);
+    for _ in 0..6 {
+        cluster.write(0..PUTS).await.expect("a write");
+    }
+    assert!(cluster.run(100).await.contains(&Action::Compact));
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn forecast_says_whether_and_when_the_alarm_ends() {
+    for (overwritten, ends) in [(1, false), (PUTS / 2, true)] {
+        let mut cluster = Cluster::start(&[QUOTA]).await;
+        cluster.fill(overwritten).await;
+        let seconds = cluster.members[0]
+            .1
+            .forecast(Uptime::default())
+            .await
+            .expect("a forecast");
+        assert_eq!(seconds != NEVER, ends);
+        let actions = cluster
+            .run(if ends { seconds as usize / 6 } else { 100 })
+            .await;
+        assert_eq!(
+            (!cluster.has_alarm(), actions.contains(&Action::Compact)),
+            (ends, ends)
+        );
+        cluster.stop().await;
+    }
+}
