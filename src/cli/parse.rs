@@ -115,10 +115,10 @@ impl Kind {
         match flag.get_action() {
             ArgAction::SetTrue | ArgAction::Help => Kind::Bool,
             ArgAction::Append => Kind::List,
-            // A size can have a unit, which its own parser reads.
+            // A size or a period can have a unit that only its own parser reads.
             _ if flag
                 .get_value_names()
-                .is_some_and(|names| names == ["size"]) =>
+                .is_some_and(|names| names == ["size"] || names == ["period"]) =>
             {
                 Kind::Text
             }

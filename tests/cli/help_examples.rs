@@ -3,6 +3,10 @@
 use std::fmt::Write;
 use std::process::{Command, Stdio};
 
+use clap::CommandFactory;
+use clap::error::ErrorKind::{InvalidValue, ValueValidation};
+use kv_cli::parse;
+
 use crate::harness::shell::{run, text, without_colours};
 use crate::harness::{TempDir, binary};
 
@@ -159,4 +163,57 @@ fn every_help_has_a_tested_example_and_fits_80_columns() {
         count += 1;
     }
     assert!(count > 90, "{count}");
+}
+
+/// Passes the default of each flag to the last command of `path`, and to all commands below it. Returns their number.
+fn pass_defaults(path: &[&clap::Command]) -> usize {
+    let (command, mut count) = (path[path.len() - 1], 0);
+    for flag in command.get_arguments() {
+        for (name, value) in flag.get_long().into_iter().zip(flag.get_default_values()) {
+            let mut line = parse::Line::new(path.to_vec());
+            let read = parse::read_flags(&mut line, vec![parse::long_flag(name, value)]);
+            read.unwrap_or_else(|error| panic!("{}: {error}", parse::names(path)));
+            if let Err(error) = path[0].clone().try_get_matches_from(line.normal()) {
+                assert!(
+                    !matches!(error.kind(), InvalidValue | ValueValidation),
+                    "{error}"
+                );
+            }
+            count += 1;
+        }
+    }
+    let below = command
+        .get_subcommands()
+        .map(|next| pass_defaults(&[path, &[next]].concat()));
+    count + below.sum::<usize>()
+}
+
+#[test]
+fn each_flag_accepts_its_default() {
+    let programs = [
+        kv_ctl::program(kv_cli::voice::Voice::Own),
+        kv_proxy::command(),
+        kv_server::discovery::serve::command(),
+        kv_tools::adopt::command(),
+        kv_tools::archive::command(),
+        kv_tools::bench::command(),
+        kv_tools::cert::command(),
+        kv_tools::etcdutl::Utl::command().name("kv utl"),
+        kv_tools::local::command(),
+    ];
+    let count: usize = programs.iter().map(|root| pass_defaults(&[root])).sum();
+    assert!(count > 150, "{count}");
+
+    // The server has its own parser, which checks all values before it prints the version.
+    let flags = kv_server::flags::FLAGS
+        .iter()
+        .filter(|flag| !flag.default.is_empty());
+    let flags = flags.map(|flag| format!("--{}={}", flag.name, flag.default));
+    let output = Command::new(binary())
+        .arg("server")
+        .args(flags)
+        .arg("--version")
+        .output();
+    let output = output.expect("the program runs");
+    assert!(output.status.success(), "{}", text(&output));
 }

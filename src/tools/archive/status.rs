@@ -23,7 +23,7 @@ pub(super) struct Status {
     url: String,
 
     /// The archive is stale if it ends longer ago than this
-    #[arg(long, value_name = "duration", default_value = "5m", value_parser = parse_duration)]
+    #[arg(long, value_name = "period", default_value = "5m", value_parser = parse_duration)]
     max_age: Duration,
 }
 
