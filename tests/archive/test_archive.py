@@ -264,6 +264,9 @@ class Archive(unittest.TestCase):
                 if is_encrypted:
                     key_file.write_text("0" * 64)
                     self.assertRaisesRegex(AssertionError, "another key", stage.restore, *flags)
+                    for wrong in [flags, []]:
+                        self.assertEqual(stage.start_archiver(*FAST, *wrong).wait(TIMEOUT), 1)
+                    self.assertEqual((stage.log().count("another key"), len(stage.chains())), (2, 1))
 
     def test_compaction_of_unread_revisions_leaves_a_gap(self):
         with staged() as stage:
@@ -309,15 +312,29 @@ class Archive(unittest.TestCase):
             first = re.search(r"The chain (\S+) begins with", stage.log())[1]
             until(lambda: first not in [chain["id"] for chain in stage.chains()] and stage.chains())
 
-    def test_restarted_archiver_waits_before_the_next_base(self):
+    def test_restarted_archiver_leaves_no_gap_and_waits_before_the_next_base(self):
         with staged() as stage:
             stage.start_cluster()
-            archiver = stage.start_archiver()
-            stage.wait_for_archive()
-            stop(archiver)
+            for value in [b"first", b"second", b"third"]:
+                put(stage, value, 10)
+                archiver = stage.start_archiver("--keep=7d")
+                last = stage.wait_for_archive()
+                archiver.kill()
             stage.start_archiver()
             until(lambda: "The last snapshot is recent" in stage.log())
             self.assertEqual(len(stage.chains()), 1)
+            for revision in [last - 15, last]:
+                self.assertEqual(stage.read_snapshot(stage.restore(f"--to={revision}")[0], revision)[0], stage.keys(revision))
+
+    def test_archiver_replaces_a_chain_that_the_store_has_lost(self):
+        with staged() as stage:
+            stage.start_cluster()
+            stage.start_archiver(*FAST)
+            until(lambda: "passed" in stage.log())
+            next(stage.objects.rglob("base")).rename(stage.top / "lost")
+            until(lambda: "the store has lost data" in stage.log())
+            put(stage, b"after", 5)
+            self.assertEqual(stage.wait_for_archive(), stage.restore()[1])
 
     def test_archiver_needs_the_role_root(self):
         with staged() as stage:

@@ -37,8 +37,10 @@ impl Moment {
 
     /// Returns the moment up to which a chain is complete, after a segment that ends at `end`.
     pub(super) fn extend(self, end: Moment) -> Moment {
-        let time_ms = self.time_ms.max(end.time_ms);
-        Moment { time_ms, ..end }
+        Moment {
+            revision: self.revision.max(end.revision),
+            time_ms: self.time_ms.max(end.time_ms),
+        }
     }
 }
 
@@ -116,7 +118,7 @@ pub(super) struct Chain {
 }
 
 impl Chain {
-    async fn read(bucket: &Bucket, id: &str, objects: &[Object]) -> Result<Chain> {
+    pub(super) async fn read(bucket: &Bucket, id: &str, objects: &[Object]) -> Result<Chain> {
         let path = format!("{id}/{MANIFEST}");
         let bytes = bucket.get(&path).await?;
         let manifest: Manifest = from_json(&path, &bytes)?;
@@ -150,7 +152,7 @@ impl Chain {
 
     fn add_segment(&mut self, name: segment::Name) {
         self.newest = self.newest.max(name.end.revision);
-        if name.first == self.end.revision + 1 {
+        if name.first <= self.end.revision + 1 {
             self.segments.push(name);
             self.end = self.end.extend(name.end);
         } else {
@@ -206,7 +208,7 @@ pub(super) struct Catalog {
     pub(super) broken: Vec<(String, String)>,
     /// The folders of chains that are being started or deleted, with the time of their last change.
     pub(super) remnants: Vec<(String, i64)>,
-    /// When an archiver last began to take a snapshot.
+    /// When an archiver last began to take a snapshot. A damaged chain does not count: it must be replaced at once.
     pub(super) started_ms: Option<i64>,
 }
 
@@ -221,7 +223,7 @@ impl Catalog {
         {
             let objects = bucket.list(&id).await?;
             let find = |name| objects.iter().find(|object| object.name == name);
-            catalog.started_ms = catalog
+            let started_ms = catalog
                 .started_ms
                 .max(find(STARTED).map(|object| object.modified_ms));
             // The manifest is written before the segments. Retention deletes `started`, and then the manifest.
@@ -233,11 +235,16 @@ impl Catalog {
                 catalog
                     .remnants
                     .extend(changed_ms.map(|time_ms| (id, time_ms)));
+                catalog.started_ms = started_ms;
                 continue;
             }
             match Chain::read(bucket, &id, &objects).await {
                 Err(Error::Damaged(reason)) => catalog.broken.push((id, reason)),
-                chain => catalog.chains.push(chain?),
+                Ok(chain) if chain.damage.is_some() => catalog.chains.push(chain),
+                chain => {
+                    catalog.started_ms = started_ms;
+                    catalog.chains.push(chain?);
+                }
             }
         }
         catalog
@@ -274,6 +281,20 @@ impl Catalog {
             .skip_while(|other| other.id != chain.id)
             .skip(1);
         later.filter(|other| other.manifest.history == chain.manifest.history)
+    }
+
+    /// Returns the chain that ends at the latest time.
+    pub(super) fn newest(&self) -> Option<&Chain> {
+        self.chains.iter().max_by_key(|chain| chain.end.time_ms)
+    }
+
+    /// Returns the chain that has the last archived revision of a [`History::cluster`].
+    pub(super) fn last_of(&self, cluster: u64) -> Option<&Chain> {
+        let own = self
+            .chains
+            .iter()
+            .filter(|chain| chain.manifest.history.cluster == cluster);
+        own.max_by_key(|chain| (chain.manifest.history.forks, chain.end))
     }
 
     /// Returns what is wrong with each broken or damaged chain.

@@ -20,7 +20,7 @@ use super::{Error, Result, now_ms};
 use crate::adopt::follow::side::Side;
 
 /// Origins and TTLs are read after this time or this many bytes: soon, because a compaction or an expiry removes them.
-const STEP: Duration = Duration::from_millis(250);
+pub(super) const STEP: Duration = Duration::from_millis(250);
 const STEP_BYTES: usize = 1 << 20;
 
 /// A segment ends early at this size, so that a restore can hold several in memory.
@@ -105,10 +105,7 @@ impl Feed {
         let mut feed = Feed {
             watcher: side.check(created.unwrap_or(Err(kv_client::Error::DeadlineExceeded)))?,
             has_origins: side.is_kv().await?,
-            mark: Mark {
-                revision: before,
-                digest: None,
-            },
+            mark: Mark::without_digest(before),
             received: Vec::new(),
             received_bytes: 0,
             side,
@@ -134,8 +131,8 @@ impl Feed {
         let feed = Feed::open(side, mark.revision).await?;
         Ok(match (&feed.mark.digest, &mark.digest) {
             (Some(found), Some(archived)) if found != archived => Resumed::OtherHistory,
-            // The first revision has no changes.
-            (None, _) | (_, None) if mark.revision > 1 => Resumed::Compacted,
+            // The first revision has no changes. A restored kv has another incarnation, which the caller has compared.
+            (None, _) | (_, None) if mark.revision > 1 && !feed.has_origins => Resumed::Compacted,
             _ => Resumed::Feed(feed.into()),
         })
     }

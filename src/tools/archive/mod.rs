@@ -12,8 +12,8 @@
 //!   verified-TIME.json         the result of a test restore
 //! ```
 //!
-//! One process writes the data of a chain, and no object is ever changed. So there are no locks, and a second archiver
-//! only costs space.
+//! No object is ever changed, so there are no locks. An archiver that starts continues the newest chain until it has its
+//! own. Another archiver may still write that chain, so segments can overlap.
 
 mod bucket;
 mod catalog;

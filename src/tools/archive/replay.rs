@@ -1,6 +1,6 @@
 //! Rebuilds the state of a cluster from a chain, in a temporary directory. No server or clock runs, so no lease expires.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::fs::{self, File};
 use std::io::{BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 
 use super::catalog::{self, BASE, Chain, Moment};
 use super::codec::{self, Key};
-use super::segment::{self, Entry, Segment};
+use super::segment::{self, Entry, Mark, Segment};
 use super::{Archive, Error, Result};
 use crate::etcdutl::database::Database;
 use crate::etcdutl::saved::write_snapshot;
@@ -50,10 +50,12 @@ pub(super) struct Replayer<'a> {
 struct State {
     replay: Replay,
     tables: Tables,
-    /// The path, the checksum and the end of the last object that was read.
-    path: String,
-    checksum: String,
+    /// The checksums of the objects that were read, where they end, and the mark of that revision.
+    checksums: HashSet<String>,
     end: Moment,
+    mark: Option<Mark>,
+    /// The last of these objects.
+    path: String,
     /// The revisions of that object that are not applied yet.
     pending: VecDeque<Entry>,
     /// The last applied revision.
@@ -213,7 +215,8 @@ impl State {
             replay,
             tables,
             path,
-            checksum: chain.checksum.clone(),
+            checksums: [chain.checksum.clone()].into(),
+            mark: None,
             // The base lacks the writes during its download. Only a segment shows that a time is complete.
             end: Moment { time_ms: 0, ..base },
             pending: VecDeque::new(),
@@ -229,12 +232,28 @@ impl State {
         segment: Segment,
         checksum: String,
     ) -> Result<()> {
-        if segment.previous != self.checksum {
+        if !self.checksums.contains(&segment.previous) {
             return Err(Error::missing(&format!("the object before {path}")));
         }
+        let shared = segment
+            .entries
+            .iter()
+            .find(|entry| entry.revision == self.end.revision);
+        if shared
+            .zip(self.mark.as_ref())
+            .is_some_and(|(entry, mark)| entry.mark() != *mark)
+        {
+            return Err(Error::damaged(
+                &path,
+                "it contradicts the segment of another archiver",
+            ));
+        }
         self.pending = segment.entries.into();
-        self.pending.retain(|entry| entry.revision >= name.first);
-        (self.path, self.checksum, self.end) = (path, checksum, self.end.extend(name.end));
+        self.pending
+            .retain(|entry| entry.revision > self.end.revision);
+        self.mark = self.pending.back().map(Entry::mark).or(self.mark.take());
+        self.checksums.insert(checksum);
+        (self.path, self.end) = (path, self.end.extend(name.end));
         Ok(())
     }
 

@@ -1,7 +1,8 @@
 //! `kv archive run`: writes chains, tests them, and deletes old ones.
 //!
 //! Each chain has its own watch, which is opened before its snapshot is taken. A chain continues until the base of the
-//! next one is stored. So two chains overlap, and a slow upload of a base delays no segment.
+//! next one is stored. So two chains overlap, and a slow upload of a base delays no segment. That also holds for
+//! the chain of an earlier process, so a restart leaves no gap.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -11,19 +12,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use futures_util::FutureExt;
 use kv_cli::failure::Failure;
 use kv_client::Config;
 use kv_ctl::context::Context;
 use kv_runtime::blocking::blocking;
 use kv_runtime::signals::Signals;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::catalog::{self, Catalog, Chain, History, STARTED};
+use super::catalog::{self, Catalog, History, STARTED};
 use super::feed::{self, Draft, Feed, Resumed};
 use super::metrics::Metrics;
-use super::segment::{self, Mark};
+use super::segment::Mark;
 use super::writer::{Base, Plan, Writer};
 use super::{Archive, Error, Location, Result, age, now_ms, parse_duration, verify};
 use crate::adopt::follow::copy;
@@ -38,6 +40,9 @@ const MIN_CHAIN_BYTES: u64 = 64 << 20;
 
 /// An idle archiver writes an empty segment after this many milliseconds, so that `status` can tell it from a dead one.
 const IDLE_MS: i64 = 60_000;
+
+/// How often an archiver checks that the store still has its chain.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -103,7 +108,15 @@ impl Run {
         };
         let mut chains = pin!(async {
             archiver.check_setup().await?;
-            tokio::join!(archiver.write_chains(), archiver.write_chains());
+            let right = archiver
+                .right_to_begin
+                .try_acquire()
+                .expect("no chain has begun");
+            tokio::join!(
+                archiver.continue_chain(right),
+                archiver.write_chains(),
+                archiver.write_chains()
+            );
             Ok(())
         });
         tokio::select! {
@@ -146,6 +159,8 @@ struct Recording {
     base: Cell<Option<i64>>,
     /// Whether authentication was on before the snapshot, and the revision of users and roles.
     auth: Option<(bool, u64)>,
+    /// The chain needs a successor once it has this revision.
+    last: i64,
     stop: CancellationToken,
 }
 
@@ -153,16 +168,61 @@ impl Archiver {
     /// Fails if the flags or the permissions are wrong. All later errors are retried.
     async fn check_setup(&self) -> Result<()> {
         let catalog = Catalog::read(&self.archive.bucket).await?;
+        // With a wrong key, the retention would delete the chains of the right one.
+        if let Some(chain) = catalog
+            .chains
+            .last()
+            .filter(|chain| chain.manifest.key_id.is_some())
+        {
+            let refused = |error| Error::Failed(format!("{error}, or choose a new archive"));
+            self.archive.key(chain).map_err(refused)?;
+        }
         let side = feed::connect(&self.config).await?;
         // Like a snapshot, this call needs the role root.
         side.check(side.client.auth().role_list(Default::default()).await)?;
         Scratch::new()?;
-        let complete_ms = catalog.chains.iter().map(|chain| chain.end.time_ms).max();
+        let complete_ms = catalog.newest().map(|chain| chain.end.time_ms);
         self.metrics
             .complete_ms
             .store(complete_ms.unwrap_or_else(now_ms), Relaxed);
         self.note_tests(&catalog);
         Ok(())
+    }
+
+    /// Continues the cluster's newest chain, if possible. The next one begins only when this one has caught up.
+    async fn continue_chain(&self, right: SemaphorePermit<'_>) {
+        let resumed = self.retry(async || {
+            let catalog = Catalog::read(&self.archive.bucket).await?;
+            let side = feed::connect(&self.config).await?;
+            Ok((
+                self.find_history(&catalog, &side).await?.1,
+                side.revision().await?,
+            ))
+        });
+        let Some((Some((writer, feed)), last)) = self.stop.run_until_cancelled(resumed).await
+        else {
+            return;
+        };
+        kv_cli::remark(format_args!(
+            "The chain {} continues after {}.",
+            writer.id, writer.end
+        ));
+        let (base, stop) = (
+            Cell::new(Some(writer.end.revision)),
+            self.stop.child_token(),
+        );
+        self.current
+            .replace(Some((writer.id.clone(), stop.clone())));
+        let recording = Recording {
+            base,
+            auth: None,
+            last,
+            stop,
+        };
+        let (sender, queue) = mpsc::unbounded_channel();
+        let write = self.store_segments(writer, u64::MAX, queue, right, &recording);
+        let written = tokio::try_join!(self.read(feed, sender, &recording).map(Ok), write);
+        self.end_chain(written.map(drop), &recording.stop).await;
     }
 
     /// Writes one chain after the other. Two of these loops take turns.
@@ -173,15 +233,20 @@ impl Archiver {
             .await
         {
             let stop = self.stop.child_token();
-            if let Err(error) = self.write_chain(right, &stop).await {
-                self.report(error);
-                sleep(RETRY_PAUSE).await;
-            }
-            if stop.is_cancelled() {
-                self.has_untested.notify_one();
-            }
-            stop.cancel();
+            self.end_chain(self.write_chain(right, &stop).await, &stop)
+                .await;
         }
+    }
+
+    async fn end_chain(&self, written: Result<()>, stop: &CancellationToken) {
+        if let Err(error) = written {
+            self.report(error);
+            sleep(RETRY_PAUSE).await;
+        }
+        if stop.is_cancelled() {
+            self.has_untested.notify_one();
+        }
+        stop.cancel();
     }
 
     async fn write_chain(
@@ -195,14 +260,12 @@ impl Archiver {
         let (side, first) = (feed.side.clone(), feed.mark.revision);
         let recording = Recording {
             base: Cell::new(None),
+            last: i64::MAX,
             auth: side.auth_status(None).await?,
             stop: stop.clone(),
         };
         let (sender, queue) = mpsc::unbounded_channel();
-        let read = async {
-            self.read(feed, sender, &recording).await;
-            Ok(())
-        };
+        let read = self.read(feed, sender, &recording).map(Ok);
         let write = async {
             let stored = stop.run_until_cancelled(self.store_base(plan, &side, first, &recording));
             let Some((writer, base_bytes)) = stored.await.transpose()? else {
@@ -220,7 +283,7 @@ impl Archiver {
                 Some((_, previous)) if !previous.is_cancelled() => previous.cancel(),
                 _ => self.has_untested.notify_one(),
             }
-            self.store_segments(writer, base_bytes, queue, right, stop)
+            self.store_segments(writer, base_bytes, queue, right, &recording)
                 .await
         };
         tokio::try_join!(read, write).map(drop)
@@ -245,7 +308,7 @@ impl Archiver {
         let plan = Plan {
             id: catalog::new_id(),
             cluster_id: side.id,
-            history: self.find_history(&catalog, &side).await?,
+            history: self.find_history(&catalog, &side).await?.0,
             key: self.archive.keys.newest(),
         };
         let revision = side.revision().await?;
@@ -256,34 +319,31 @@ impl Archiver {
         Ok((plan, feed))
     }
 
-    /// Returns the history of the cluster. It is a new one if the cluster contradicts the archive.
-    async fn find_history(&self, catalog: &Catalog, side: &Side) -> Result<History> {
+    /// Returns the history of the cluster. It is a new one if the cluster contradicts the archive. Also returns what
+    /// continues its last chain, if that is possible.
+    async fn find_history(
+        &self,
+        catalog: &Catalog,
+        side: &Side,
+    ) -> Result<(History, Option<(Writer, Feed)>)> {
         let cluster = side.copy_id;
-        let own = catalog
-            .chains
-            .iter()
-            .filter(|chain| chain.manifest.history.cluster == cluster);
-        let Some(last) = own.max_by_key(|chain| (chain.manifest.history.forks, chain.end)) else {
-            return Ok(History { cluster, forks: 0 });
+        let Some(last) = catalog.last_of(cluster) else {
+            return Ok((History { cluster, forks: 0 }, None));
         };
-        let resumed = Feed::resume(side.clone(), &self.last_mark(last).await?).await?;
-        let is_fork = matches!(resumed, Resumed::OtherHistory);
-        let forks = last.manifest.history.forks + u32::from(is_fork);
-        Ok(History { cluster, forks })
-    }
-
-    /// Returns the mark at the end of `chain`. It has no digest if the last segment cannot be decoded.
-    async fn last_mark(&self, chain: &Chain) -> Result<Mark> {
-        let mut mark = None;
-        if let (Some(name), Ok(key)) = (chain.segments.last(), self.archive.key(chain)) {
-            let path = name.path(&chain.id);
-            let opened = segment::open(key.as_ref(), &path, &self.archive.bucket.get(&path).await?);
-            mark = opened.ok().and_then(|(segment, _)| segment.mark);
+        let (mut writer, mut mark) = (None, Mark::without_digest(last.end.revision));
+        if let Ok(key) = self.archive.key(last) {
+            match Writer::resume(&self.archive, last, key).await {
+                Ok(resumed) => (writer, mark) = (Some(resumed.0), resumed.1),
+                Err(Error::Damaged(_)) => {}
+                Err(error) => return Err(error),
+            }
         }
-        Ok(mark.unwrap_or(Mark {
-            revision: chain.end.revision,
-            digest: None,
-        }))
+        let (history, forks) = (last.manifest.history, last.manifest.history.forks + 1);
+        Ok(match Feed::resume(side.clone(), &mark).await? {
+            Resumed::Feed(feed) if last.problem().is_none() => (history, writer.zip(Some(*feed))),
+            Resumed::OtherHistory => (History { cluster, forks }, None),
+            _ => (history, None),
+        })
     }
 
     /// Takes a snapshot at the revision `first` or later, and stores it. Also returns its size.
@@ -324,15 +384,20 @@ impl Archiver {
         recording: &Recording,
     ) {
         let (memory, mut auth) = (Arc::new(Semaphore::new(BUFFER_BYTES)), recording.auth);
+        // The first segment follows the base at once, because a restarted archiver needs its mark.
+        let mut interval = self.options.interval.min(feed::STEP);
         loop {
             let (mut draft, is_last) = (Draft::default(), recording.stop.is_cancelled());
-            let end = Instant::now() + self.options.interval;
+            let end = Instant::now() + interval;
+            if recording.base.get().is_some() {
+                interval = self.options.interval;
+            }
             let filled = feed.fill(&mut draft, end, &recording.stop).await;
             let bytes = (draft.entries.len() + size_of::<Queued>()).min(BUFFER_BYTES);
             let permit = memory.clone().acquire_many_owned(bytes as u32).await;
             let queued = Queued {
                 draft,
-                has_new_users: auth != recording.auth,
+                has_new_users: recording.auth.is_some() && auth != recording.auth,
                 _memory: permit.expect("it is never closed"),
             };
             if queue.send(queued).is_err() {
@@ -390,21 +455,22 @@ impl Archiver {
         base_bytes: u64,
         mut queue: mpsc::UnboundedReceiver<Queued>,
         right: SemaphorePermit<'_>,
-        stop: &CancellationToken,
+        recording: &Recording,
     ) -> Result<()> {
         let (start, base, mut right, mut bytes) = (Instant::now(), writer.end, Some(right), 0);
+        let mut check_at = start + self.check_interval();
         while let Some(Queued {
             draft,
             has_new_users,
             _memory,
-        }) = queue.recv().await
+        }) = self.next_draft(&writer, &mut queue, &mut check_at).await?
         {
             let (revision, time_ms) = (draft.mark.revision, draft.time_ms);
             if revision < writer.end.revision {
                 continue;
             }
             // The first segment is needed for its mark, and the last one for its time.
-            let idle_ms = if writer.end == base || stop.is_cancelled() {
+            let idle_ms = if writer.end == base || recording.stop.is_cancelled() {
                 0
             } else {
                 IDLE_MS
@@ -418,6 +484,7 @@ impl Archiver {
             }
             self.metrics.complete_ms.fetch_max(time_ms, Relaxed);
             if start.elapsed() >= self.options.chain_age
+                || revision >= recording.last
                 || bytes > base_bytes.max(MIN_CHAIN_BYTES)
                 || has_new_users && start.elapsed() >= 2 * self.options.base_pause
             {
@@ -425,6 +492,35 @@ impl Archiver {
             }
         }
         Ok(())
+    }
+
+    /// Waits for a draft. Fails if the store has lost the chain, which is checked at `check_at`.
+    async fn next_draft(
+        &self,
+        writer: &Writer,
+        queue: &mut mpsc::UnboundedReceiver<Queued>,
+        check_at: &mut Instant,
+    ) -> Result<Option<Queued>> {
+        loop {
+            if Instant::now() < *check_at
+                && let Ok(queued) = timeout_at(*check_at, queue.recv()).await
+            {
+                return Ok(queued);
+            }
+            match writer.check(&self.archive.bucket).await {
+                Err(Error::Damaged(reason)) => {
+                    return Err(Error::Damaged(format!(
+                        "the store has lost data, so a new chain begins: {reason}"
+                    )));
+                }
+                checked => checked.unwrap_or_else(|error| self.report(error)),
+            }
+            *check_at = Instant::now() + self.check_interval();
+        }
+    }
+
+    fn check_interval(&self) -> Duration {
+        self.options.base_pause.clamp(RETRY_PAUSE, CHECK_INTERVAL)
     }
 
     /// Tests chains and deletes old ones, each time a chain has begun. Never returns.

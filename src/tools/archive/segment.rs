@@ -16,7 +16,7 @@ pub(super) struct Segment {
     /// The first segment of a chain may also have revisions that are in the base.
     #[prost(message, repeated, tag = "1")]
     pub(super) entries: Vec<Entry>,
-    /// The checksum of the previous segment, or of `chain.json`.
+    /// The checksum of the segment that this one continues, or of `chain.json`.
     #[prost(string, tag = "2")]
     pub(super) previous: String,
     #[prost(message, optional, tag = "3")]
@@ -69,6 +69,15 @@ pub(super) struct Mark {
     pub(super) digest: Option<String>,
 }
 
+impl Mark {
+    pub(super) fn without_digest(revision: i64) -> Mark {
+        Mark {
+            revision,
+            digest: None,
+        }
+    }
+}
+
 /// The name of a segment. Names sort in the order of the chain.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Name {
@@ -113,7 +122,11 @@ pub(super) fn open(key: Option<&Key>, path: &str, object: &[u8]) -> Result<(Segm
         return Err(Error::damaged(path, "its checksum is wrong"));
     }
     let mut message = Vec::new();
-    codec::unpack(key, path, packed, &mut message)?;
+    match codec::unpack(key, path, packed, &mut message) {
+        // No file is involved, so this error is from zstd.
+        Err(Error::Scratch(error)) => return Err(Error::damaged(path, error)),
+        unpacked => unpacked?,
+    }
     let segment =
         Segment::decode(Bytes::from(message)).map_err(|error| Error::damaged(path, error))?;
     Ok((segment, checksum))

@@ -91,12 +91,8 @@ pub(super) fn periods(catalog: &Catalog) -> String {
     text
 }
 
-fn newest(catalog: &Catalog) -> Option<&Chain> {
-    catalog.chains.iter().max_by_key(|chain| chain.end.time_ms)
-}
-
 fn summary(catalog: &Catalog) -> String {
-    let Some(chain) = newest(catalog) else {
+    let Some(chain) = catalog.newest() else {
         return "Nothing can be restored.".into();
     };
     let tests = catalog
@@ -113,7 +109,7 @@ fn summary(catalog: &Catalog) -> String {
 }
 
 pub(super) fn problems(catalog: &Catalog, max_age: Duration) -> Vec<String> {
-    let stale = match newest(catalog).map(|chain| age(chain.end.time_ms)) {
+    let stale = match catalog.newest().map(|chain| age(chain.end.time_ms)) {
         None => Some(EMPTY.into()),
         Some(age) => (age > max_age).then(|| {
             let age = format_duration(Duration::from_secs(age.as_secs()));

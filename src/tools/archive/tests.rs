@@ -19,7 +19,7 @@ use super::catalog::{Catalog, History};
 use super::feed::Draft;
 use super::restore::Request;
 use super::segment::Entry;
-use super::writer::{Base, Plan};
+use super::writer::{Base, Plan, Writer};
 use super::*;
 use crate::etcdutl::database::Database;
 use crate::etcdutl::scratch::Scratch;
@@ -146,18 +146,18 @@ impl Fixture {
         let packed = Base::pack(plan, &snapshot, time_ms(base) + self.download_ms).unwrap();
         let mut writer = packed.upload(bucket).await.unwrap();
         // The watch begins before the snapshot.
-        for entries in self
-            .model
-            .between((base - 2).max(1), last)
-            .chunks(SEGMENT_REVISIONS)
-        {
+        self.append(&mut writer, (base - 2).max(1), last).await;
+        writer.id
+    }
+
+    async fn append(&self, writer: &mut Writer, after: i64, last: i64) {
+        for entries in self.model.between(after, last).chunks(SEGMENT_REVISIONS) {
             let mut draft = Draft::default();
             draft.extend(entries.to_vec());
             draft.time_ms += 500;
             let (path, object) = writer.seal(draft).await.unwrap();
-            bucket.put(&path, object).await.unwrap();
+            self.archive.bucket.put(&path, object).await.unwrap();
         }
-        writer.id
     }
 
     async fn catalog(&self) -> Catalog {
@@ -626,4 +626,31 @@ async fn dead_successor_does_not_hide_the_previous_chain() {
     fixture.download_ms = 3000;
     fixture.chain(10, 11).await;
     assert_eq!(fixture.restore(at(time_ms(13))).await, Ok(13));
+}
+
+#[tokio::test]
+async fn two_archivers_can_continue_a_chain_unless_they_disagree() {
+    for seed in [1, 2] {
+        let mut fixture = Fixture::new(None);
+        fixture.chain(1, 10).await;
+        let chain = &fixture.catalog().await.chains[0];
+        let resume = async || {
+            Writer::resume(&fixture.archive, chain, None)
+                .await
+                .unwrap()
+                .0
+        };
+        let (mut first, mut second) = (resume().await, resume().await);
+        fixture.append(&mut first, 10, 12).await;
+        fixture.append(&mut first, 12, 14).await;
+        fixture.append(&mut first, 14, 30).await;
+        fixture.model = Model::new(seed);
+        fixture.append(&mut second, 10, 22).await;
+        for revision in [13, 16, 22, 30] {
+            match fixture.restore(to(revision)).await {
+                Err(error) if seed == 2 => assert_has(&error, &["contradicts"]),
+                restored => assert_eq!((restored, seed), (Ok(revision), 1)),
+            }
+        }
+    }
 }

@@ -14,11 +14,11 @@ use kv_runtime::blocking::blocking;
 use prost::Message;
 
 use super::bucket::Bucket;
-use super::catalog::{self, BASE, History, MANIFEST, Manifest, Moment};
+use super::catalog::{self, BASE, Chain, History, MANIFEST, Manifest, Moment};
 use super::codec::{self, Key};
 use super::feed::Draft;
-use super::segment::{self, Segment};
-use super::{Error, Result};
+use super::segment::{self, Mark, Segment};
+use super::{Archive, Error, Result};
 use crate::etcdutl::database::Database;
 
 /// What is known about a chain before its snapshot is taken.
@@ -114,6 +114,41 @@ pub(super) struct Writer {
 }
 
 impl Writer {
+    /// Returns a writer that continues `chain`, and the mark at its end.
+    pub(super) async fn resume(
+        archive: &Archive,
+        chain: &Chain,
+        key: Option<Key>,
+    ) -> Result<(Writer, Mark)> {
+        let (id, end) = (chain.id.clone(), chain.end);
+        let (mut previous, mut mark) = (chain.checksum.clone(), None);
+        if let Some(name) = chain.segments.iter().max_by_key(|name| name.end) {
+            let path = name.path(&id);
+            let (last, checksum) =
+                segment::open(key.as_ref(), &path, &archive.bucket.get(&path).await?)?;
+            (previous, mark) = (checksum, last.mark);
+        }
+        let mark = mark.unwrap_or(Mark::without_digest(end.revision));
+        Ok((
+            Writer {
+                id,
+                end,
+                key,
+                previous,
+            },
+            mark,
+        ))
+    }
+
+    /// Fails with [`Error::Damaged`] if the store lacks an object that this chain needs.
+    pub(super) async fn check(&self, bucket: &Bucket) -> Result<()> {
+        let stored = Chain::read(bucket, &self.id, &bucket.list(&self.id).await?).await?;
+        if stored.end.revision < self.end.revision {
+            return Err(Error::missing(&format!("a segment of {}", self.id)));
+        }
+        Ok(())
+    }
+
     /// Returns the path and the bytes of the next segment. The caller must store it before any later one.
     pub(super) async fn seal(&mut self, draft: Draft) -> Result<(String, Bytes)> {
         let name = segment::Name {
