@@ -135,7 +135,7 @@ class Archive(unittest.TestCase):
         for source in [OWN, *map(real_etcd, versions)]:
             with self.subTest(source[0][0]):
                 restores = RESTORES if source == real_etcd(versions[-1]) else max(1, RESTORES // 10)
-                self.check_random_revisions(source, real_etcd(versions[-1]), ["--format=etcd"], restores)
+                self.check_random_revisions(source, real_etcd(versions[-1]), ["--format=etcd"] * (source == OWN), restores)
 
     def test_time_selects_the_revision_before_a_mistake(self):
         with staged() as stage:
@@ -233,7 +233,8 @@ class Archive(unittest.TestCase):
             self.assertEqual(len({chain["history"] for chain in chains}), 2)
             for chain in chains:
                 self.check_chain(stage, chain, old_keys.get if chain["history"] == old[0]["history"] else stage.keys)
-            self.assertRaisesRegex(AssertionError, "several histories", stage.restore)
+            self.assertRaisesRegex(AssertionError, "does not have that point", stage.restore, f"--to={last + 1}")
+            self.assertEqual([stage.restore(*to)[1] for to in [[], [f"--to={last}"]]], [stage.revision(), last])
 
     def test_no_chain_mixes_histories(self):
         self.check_histories(OWN)

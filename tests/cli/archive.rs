@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
-use crate::harness::cluster::restore;
+use crate::harness::cluster::{put, restore};
 use crate::harness::process::Process;
 use crate::harness::shell::Fixture;
-use crate::harness::{TempDir, ask_until, binary, wait_until};
+use crate::harness::{TempDir, ask_until, binary, block_on, wait_until};
 
 #[test]
 fn lost_member_is_restored_to_an_archived_revision() {
@@ -32,4 +32,31 @@ fn lost_member_is_restored_to_an_archived_revision() {
     restore(&cluster.servers, 0, &file);
     cluster.servers[0].restart();
     cluster.check(&[("kv get --prefix ''", 0, "a\n1\nb\n2\n")]);
+}
+
+#[test]
+#[ignore = "full set: slow"]
+fn doctor_compares_the_archive_and_no_restore_reuses_a_revision() {
+    let mut cluster = Fixture::new(1);
+    let archive = "kv archive run backups 2>log & until grep -qs passed log; do sleep 0.1; done; kill $!; wait";
+    let doctor = "kv doctor --archive=backups";
+    cluster.check(&[
+        (archive, 0, ""),
+        (doctor, 0, "is up to date"),
+        ("kv put a 1", 0, "OK"),
+        (doctor, 0, "has not reached the cluster's revision 2"),
+    ]);
+    let (url, mut seen) = (cluster.servers[0].peer_url(), 2);
+    let restore = format!(
+        "rm -rf m0/data x.db; $(kv archive restore backups x.db | tail -n 1) --name=m0 --data-dir=m0/data \
+         --initial-cluster=m0={url} --initial-advertise-peer-urls={url}"
+    );
+    for _ in 0..2 {
+        cluster.servers[0].kill();
+        cluster.check(&[(&restore, 0, "")]);
+        cluster.servers[0].restart();
+        let revision = block_on(put(&cluster.servers[0], "b")).expect("a put");
+        assert!(revision > std::mem::replace(&mut seen, revision));
+    }
+    cluster.check(&[(doctor, 0, "another cluster")]);
 }

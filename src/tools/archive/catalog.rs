@@ -324,6 +324,11 @@ pub(super) fn new_id() -> String {
     format!("{time}-{:08x}", fastrand::u32(..))
 }
 
+/// Returns the time in the ID of a chain. Such texts sort like their times.
+pub(super) fn start_of(id: &str) -> &str {
+    &id[..16]
+}
+
 /// Other folders are neither read nor deleted.
 fn is_id(name: &str) -> bool {
     name.len() == 25 && name.get(8..9) == Some("T") && name.get(15..17) == Some("Z-")

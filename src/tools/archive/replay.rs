@@ -42,6 +42,8 @@ pub(super) struct Replayer<'a> {
     read: usize,
     /// The chain is known to be restorable up to here.
     pub(super) intact: Moment,
+    /// True if the base has etcd's format.
+    pub(super) is_of_etcd: bool,
     /// Only one blocking thread at a time uses it.
     state: Arc<Mutex<State>>,
     scratch: Scratch,
@@ -78,12 +80,13 @@ impl<'a> Replayer<'a> {
             .await?;
         bar.finish_and_clear();
         let (owned, base_key) = (chain.clone(), key.clone());
-        let state = blocking(move || State::load(&owned, base_key, &packed)).await?;
+        let (state, is_of_etcd) = blocking(move || State::load(&owned, base_key, &packed)).await?;
         Ok(Replayer {
             archive,
             chain,
             key,
             read: 0,
+            is_of_etcd,
             intact: chain.manifest.base,
             state: Arc::new(Mutex::new(state)),
             scratch,
@@ -177,7 +180,8 @@ impl<'a> Replayer<'a> {
 }
 
 impl State {
-    fn load(chain: &Chain, key: Option<Key>, packed: &Path) -> Result<State> {
+    /// Also returns true if the base has etcd's format.
+    fn load(chain: &Chain, key: Option<Key>, packed: &Path) -> Result<(State, bool)> {
         let (path, base) = (format!("{}/{BASE}", chain.id), chain.manifest.base);
         let bar = progress::time(Voice::Own, "unpacking".into());
         if codec::sha256(File::open(packed)?)? != chain.manifest.sha256 {
@@ -211,7 +215,7 @@ impl State {
                 "it has another revision than its manifest",
             ));
         }
-        Ok(State {
+        let state = State {
             replay,
             tables,
             path,
@@ -221,7 +225,8 @@ impl State {
             end: Moment { time_ms: 0, ..base },
             pending: VecDeque::new(),
             applied: base,
-        })
+        };
+        Ok((state, matches!(database, Database::Etcd(_))))
     }
 
     /// Makes the revisions of the next segment pending.

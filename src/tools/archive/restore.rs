@@ -7,9 +7,13 @@ use kv_base::text::quote_for_shell;
 use kv_cli::failure::Failure;
 use kv_client::history::{self, Point};
 
-use super::catalog::{Catalog, Chain, Moment};
+use super::catalog::{Catalog, Chain, History, Moment, start_of};
 use super::replay::Replayer;
-use super::{Archive, Error, Location, Result, status};
+use super::{Archive, Error, Location, Result, age, status};
+
+/// A restore skips this many revisions after the archived ones, as etcd's guide recommends, and more for each millisecond.
+const REVISION_MARGIN: i64 = 1_000_000_000;
+const REVISIONS_PER_MS: i64 = 100;
 use crate::etcdutl::scratch::Scratch;
 
 /// Write a snapshot of the latest or of an earlier moment
@@ -29,13 +33,13 @@ pub(super) struct Restore {
     #[arg(long, value_name = "string")]
     to: Option<String>,
 
-    /// Use this chain; needed if the archive has several histories
+    /// Use this chain; needed if several histories have that moment
     #[arg(long, value_name = "string")]
     chain: Option<String>,
 
-    /// Format of the file: `etcd` can be restored by etcd 3.5 to 3.7 and by kv
-    #[arg(long, value_name = "string", default_value = "kv", value_parser = ["kv", "etcd"])]
-    format: String,
+    /// Format of the file: `etcd` can be restored by etcd 3.5 to 3.7 and by kv (default: that of the archived cluster)
+    #[arg(long, value_name = "string", value_parser = ["kv", "etcd"])]
+    format: Option<String>,
 }
 
 impl Restore {
@@ -47,15 +51,21 @@ impl Restore {
         let request = Request {
             to: to.map_err(|reason| Failure::args(format!("invalid --to: {reason}")))?,
             chain: self.chain.as_deref(),
-            is_for_etcd: self.format == "etcd",
+            is_for_etcd: self.format.map(|format| format == "etcd"),
         };
-        let (moment, keys) = restore(&self.location.open()?, &request, &self.file).await?;
+        let Restored {
+            moment,
+            keys,
+            is_for_etcd,
+            bump,
+        } = restore(&self.location.open()?, &request, &self.file).await?;
         let file = quote_for_shell(&self.file.to_string_lossy());
+        let tool = if is_for_etcd { "etcdutl" } else { "kv utl" };
         let unit = if keys == 1 { "key" } else { "keys" };
         kv_cli::say(format_args!(
             "Restored {moment} to {file}: {keys} {unit}.\n\
              Next, on each member, with its --name, --data-dir and cluster flags:\n  \
-             kv utl snapshot restore {file} --bump-revision=1000000000 --mark-compacted"
+             {tool} snapshot restore {file} --bump-revision={bump} --mark-compacted"
         ));
         Ok(())
     }
@@ -66,15 +76,23 @@ pub(super) struct Request<'a> {
     /// `None` is the latest revision.
     pub(super) to: Option<Point>,
     pub(super) chain: Option<&'a str>,
-    pub(super) is_for_etcd: bool,
+    pub(super) is_for_etcd: Option<bool>,
 }
 
-/// Writes the snapshot `file`. Returns its moment and the number of its keys.
+pub(super) struct Restored {
+    pub(super) moment: Moment,
+    pub(super) keys: u64,
+    pub(super) is_for_etcd: bool,
+    /// The value for `--bump-revision`.
+    pub(super) bump: i64,
+}
+
+/// Writes the snapshot `file`.
 pub(super) async fn restore(
     archive: &Archive,
     request: &Request<'_>,
     file: &Path,
-) -> Result<(Moment, u64)> {
+) -> Result<Restored> {
     let scratch = Scratch::beside(file)?;
     let catalog = Catalog::read(&archive.bucket).await?;
     let (chain, point) = choose(&catalog, request)?;
@@ -90,9 +108,29 @@ pub(super) async fn restore(
         let reason = format!("the segments of {} end before that point", chain.id);
         return Err(explain(Error::Damaged(reason), intact));
     }
-    let (temporary, moment, keys) = replayer.save(request.is_for_etcd).await?;
+    let is_for_etcd = request.is_for_etcd.unwrap_or(replayer.is_of_etcd);
+    let (temporary, moment, keys) = replayer.save(is_for_etcd).await?;
     Scratch::publish(&temporary, file)?;
-    Ok((moment, keys))
+    let bump = unused_revision(&catalog) - moment.revision;
+    Ok(Restored {
+        moment,
+        keys,
+        is_for_etcd,
+        bump,
+    })
+}
+
+/// Returns a revision that no client has seen. It grows with time, faster than a cluster does, because the result of an
+/// earlier restore may never have been archived.
+fn unused_revision(catalog: &Catalog) -> i64 {
+    let highest = catalog.chains.iter().map(|chain| chain.newest).max();
+    let since = catalog
+        .chains
+        .last()
+        .map(|chain| age(chain.manifest.base.time_ms));
+    highest.unwrap_or(0)
+        + REVISION_MARGIN
+        + REVISIONS_PER_MS * since.unwrap_or_default().as_millis() as i64
 }
 
 /// Returns the chain with the shortest way to the requested point, and that point.
@@ -104,19 +142,14 @@ fn choose<'a>(catalog: &'a Catalog, request: &Request<'_>) -> Result<(&'a Chain,
                 .into(),
         )
     };
-    let chains = catalog
+    let mut chains = catalog
         .select(request.chain)
         .map_err(|error| with_periods(error.to_string()))?;
     if request.chain.is_none() {
-        // The history and the period of a broken chain are unknown, so it may be the one that the user wants.
-        let broken = catalog.broken.first().map(|(_, reason)| &reason[..]);
-        let forked =
-            "the archive has several histories, because the cluster was restored or replaced";
-        if let Some(reason) = broken.or((catalog.histories().len() > 1).then_some(forked)) {
-            return Err(with_periods(format!(
-                "{reason}; choose a chain with --chain"
-            )));
-        }
+        let history = only_history(catalog, request.to);
+        let history = history
+            .map_err(|reason| with_periods(format!("{reason}; choose a chain with --chain")))?;
+        chains.retain(|chain| history.is_none_or(|history| chain.manifest.history == history));
     }
     let newest = chains
         .iter()
@@ -145,6 +178,33 @@ fn choose<'a>(catalog: &'a Catalog, request: &Request<'_>) -> Result<(&'a Chain,
         "{reason}{}",
         nearest(catalog, chain, Some(chain.end), point)
     )))
+}
+
+/// Returns the history that has the point `to`, if any. Fails with the reason if another one has it too, or may have it.
+fn only_history(
+    catalog: &Catalog,
+    to: Option<Point>,
+) -> std::result::Result<Option<History>, &str> {
+    let mut candidates = catalog
+        .chains
+        .iter()
+        .filter(|chain| match (to, catalog.chains.last()) {
+            (Some(point), _) => chain.covers(point),
+            (None, last) => {
+                last.is_some_and(|last| chain.end.time_ms >= last.manifest.base.time_ms)
+            }
+        });
+    let last = candidates.next_back();
+    let history = last.map(|chain| chain.manifest.history);
+    if candidates.any(|other| Some(other.manifest.history) != history) {
+        return Err(
+            "several histories have that point, because the cluster was restored or replaced",
+        );
+    }
+    // Of a broken chain, only the time in its ID is known. A later chain has replaced it.
+    let is_replaced = |id: &str| last.is_some_and(|last| start_of(&last.id) > start_of(id));
+    let broken = catalog.broken.iter().find(|(id, _)| !is_replaced(id));
+    broken.map_or(Ok(history), |(_, reason)| Err(reason))
 }
 
 /// Names the restorable points before and after `point`. The chain `used` is restorable only up to `intact`.

@@ -182,9 +182,15 @@ impl Fixture {
         let file = self.dir.join("restored.db");
         let restored = restore::restore(&self.archive, &request, &file).await;
         assert_eq!(file.exists(), restored.is_ok());
-        let (moment, keys) = restored.map_err(|error| error.to_string())?;
+        let restore::Restored {
+            moment, keys, bump, ..
+        } = restored.map_err(|error| error.to_string())?;
         let database = Database::open(&file, Duration::ZERO).unwrap();
-        assert_eq!(matches!(database, Database::Etcd(_)), request.is_for_etcd);
+        assert_eq!(
+            matches!(database, Database::Etcd(_)),
+            request.is_for_etcd.unwrap_or(self.is_etcd)
+        );
+        assert!(moment.revision + bump > LAST);
         database.check_digest().unwrap();
         let tables = Memory::new();
         let read = database.read::<Error>(&indicatif::ProgressBar::hidden(), &mut |batch| {
@@ -264,7 +270,7 @@ async fn restore_equals_the_cluster_at_that_revision_or_time() {
         fixture.chain(20, LAST).await;
         for revision in [1, 2, 6, 7, 19, 20, 21, LAST] {
             let request = Request {
-                is_for_etcd: revision % 2 == 0,
+                is_for_etcd: Some(revision % 2 == 0),
                 ..to(revision)
             };
             assert_eq!(fixture.restore(request).await, Ok(revision));
@@ -303,11 +309,14 @@ async fn point_in_a_gap_fails_and_names_the_nearest_points() {
 }
 
 #[tokio::test]
-async fn several_histories_need_a_chain() {
+async fn chain_is_needed_only_if_several_histories_have_the_point() {
     let mut fixture = Fixture::new(None);
     let first = fixture.chain(3, 10).await;
     fixture.forks = 1;
-    let second = fixture.chain(1, 1).await;
+    let second = fixture.chain(1, 5).await;
+    assert_has(&fixture.restore(to(4)).await.unwrap_err(), &["--chain"]);
+    assert_eq!(fixture.restore(to(2)).await, Ok(2));
+    assert_eq!(fixture.restore(at(time_ms(8))).await, Ok(8));
     assert_has(
         &fixture.restore(Request::default()).await.unwrap_err(),
         &["--chain", &first, &second],
@@ -317,6 +326,8 @@ async fn several_histories_need_a_chain() {
         ..Request::default()
     };
     assert_eq!(fixture.restore(request).await, Ok(10));
+    fixture.chain(20, 22).await;
+    assert_eq!(fixture.restore(Request::default()).await, Ok(22));
 }
 
 #[tokio::test]
@@ -417,13 +428,11 @@ async fn chain_that_differs_from_the_next_base_fails_its_test_and_the_status() {
 }
 
 #[tokio::test]
-async fn retention_needs_a_later_tested_chain_of_the_same_history() {
+async fn retention_needs_a_later_tested_chain_of_any_history() {
     let mut fixture = Fixture::new(None);
     let old = fixture.chain(1, 12).await;
-    fixture.forks = 1;
-    fixture.chain(15, 20).await;
     fixture.test_chains().await;
-    fixture.forks = 0;
+    fixture.forks = 1;
     fixture.chain(25, 30).await;
     assert!(verify::expired(&fixture.catalog().await, DAY).is_empty());
     fixture.test_chains().await;
@@ -432,7 +441,7 @@ async fn retention_needs_a_later_tested_chain_of_the_same_history() {
     assert_eq!(verify::expired(&catalog, DAY), [&old]);
     verify::delete(&fixture.archive.bucket, &old).await.unwrap();
     assert!(!fixture.dir.join("archive").join(old).exists());
-    assert_eq!(fixture.catalog().await.chains.len(), 2);
+    assert_eq!(fixture.catalog().await.chains.len(), 1);
 }
 
 #[tokio::test]

@@ -136,17 +136,19 @@ pub(super) async fn test_and_record(
     Ok(result.error)
 }
 
-/// Returns the folders that may be deleted. A chain must have ended more than `keep` ago, and a later chain of its
-/// history must have just passed its test.
+/// Returns the folders that may be deleted. A chain must have ended more than `keep` ago, and a later chain
+/// must have just passed its test.
 pub(super) fn expired(catalog: &Catalog, keep: Duration) -> Vec<&str> {
     let is_recent = |test: &Test| age(test.time_ms) < TEST_VALIDITY;
     let is_expired = |chain: &&Chain| {
         let replaces = |later: &Chain| {
             later.has_passed()
                 && later.test.as_ref().is_some_and(is_recent)
-                && later.end.revision >= chain.end.revision
+                && later.manifest.base.time_ms > chain.manifest.base.time_ms
+                && (later.end.revision >= chain.end.revision
+                    || later.manifest.history != chain.manifest.history)
         };
-        age(chain.end.time_ms) > keep && catalog.after(chain).any(replaces)
+        age(chain.end.time_ms) > keep && catalog.chains.iter().any(replaces)
     };
     let chains = catalog
         .chains
