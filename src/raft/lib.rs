@@ -41,9 +41,7 @@ mod tests;
 pub use config::Timing;
 pub use fatal::Fatal;
 pub use identity::Identity;
-pub use node::{
-    Arrival, Directory, LeaderAnswer, LogJoin, Node, Stall, Status, Store, response_memory,
-};
+pub use node::{Arrival, Directory, LogJoin, Node, Stall, Status, Store, response_memory};
 pub use options::{Environment, Options, Rules};
 pub use peers::Peers;
 pub use peers::wire::{Connect, Lane, Wire};

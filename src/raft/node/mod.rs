@@ -57,7 +57,7 @@ pub use self::serve::LogJoin;
 pub use self::stalls::Stall;
 pub use self::store::Store;
 pub use self::view::Status;
-pub use self::watches::{Arrival, LeaderAnswer};
+pub use self::watches::Arrival;
 use super::config;
 use super::config::Timing;
 use super::fatal::Fatal;

@@ -1,5 +1,5 @@
-//! The quorum round, which is the only proof of leadership. Linearizable reads (ReadIndex), lease renewals, TTL queries
-//! and new watches share it.
+//! The quorum round, which is the only proof of leadership. Linearizable reads (ReadIndex), lease renewals and TTL
+//! queries share it.
 //!
 //! In each round, the leader confirms with a quorum that it still leads, and returns its term and its commit index. The
 //! result goes to the requests that arrived before the round began. Later ones wait for the next round.

@@ -388,9 +388,6 @@ impl Connection {
                 let left = self.on_main(async move |node| node.time_to_live_here(&request).await);
                 Answer::TimeToLive(self.with_timeout(left).await?)
             }
-            Ask::AppliedBefore(ago) => {
-                Answer::Applied(self.with_timeout(node.applied_before(ago)).await?)
-            }
         })
     }
 

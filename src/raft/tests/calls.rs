@@ -107,7 +107,7 @@ async fn forwarded_requests_are_read_while_many_wait_for_apply() {
         let (mut near, far) = tokio::io::duplex(1 << 20);
         let waiting = std::iter::repeat_n(Ask::TimeToLive(Default::default()), 2048);
         let mut out = bytes::BytesMut::new();
-        for (number, ask) in (0..).zip(waiting.chain([Ask::AppliedBefore(0)])) {
+        for (number, ask) in (0..).zip(waiting.chain([Ask::ReadIndex(Default::default())])) {
             let request = kvpb::PeerRequest {
                 ask: Some(ask),
                 ..Default::default()

@@ -365,28 +365,6 @@ async fn members_with_slow_disks_elect_a_leader() {
     }
 }
 
-#[tokio::test]
-async fn watch_on_a_deposed_leader_reports_no_stale_events() {
-    let (scratch, net) = (Scratch::new(), Net::default());
-    let patient = |options: &mut Options| options.timing.election = Duration::from_secs(5);
-    let mut nodes = net.found_with(&scratch, 3, patient).await;
-    let former = nodes.remove(leader(&nodes).await);
-    put_at(&former, "k", "v").await;
-    net.1.lock().entry(id(&former)).or_default().cancel();
-    let next = &nodes[0];
-    former.hand_over(id(next)).await.expect("the member leads");
-    until("the successor leads", || next.is_leader()).await;
-    let old = put_at(next, "k", "w").await;
-    // Prolong the partition, so that the write becomes old. A watch may report recent writes, and how recent depends on
-    // the round trip that follows its request.
-    until_heartbeats(&nodes[1], 10).await;
-    net.1.lock().remove(&id(&former));
-    assert_eq!(watch_start(&former, former.store().arrival()).await, old);
-    for node in nodes.into_iter().chain([former]) {
-        net.stop(node).await;
-    }
-}
-
 /// The other members can elect a new leader immediately, before this leader's own timeout expires.
 #[tokio::test]
 async fn leader_renews_no_lease_without_a_quorum_round() {

@@ -373,10 +373,9 @@ async fn until_equal(nodes: &[Node]) {
     );
 }
 
-/// Returns the start revision of the first watch of a stream.
+/// Returns the start revision of a watch.
 async fn watch_start(node: &Node, request: Arrival) -> i64 {
-    let mut known = crate::LeaderAnswer::default();
-    node.store().watch_start(request, &mut known).await
+    node.store().watch_start(request).await
 }
 
 /// Waits until a follower in an idle cluster has received `count` more heartbeats.

@@ -22,33 +22,6 @@ async fn a_new_watch_reports_what_is_written_after_its_request() {
 }
 
 #[tokio::test]
-async fn new_watch_on_a_lagging_member_reports_no_stale_events() {
-    let (scratch, net) = (Scratch::new(), Net::default());
-    // A long timeout, so that the lagging member does not start an election.
-    let patient = |options: &mut Options| options.timing.election = Duration::from_secs(10);
-    let mut nodes = net.found_with(&scratch, 3, patient).await;
-    let leads = leader(&nodes).await;
-    put_at(&nodes[leads], "k", "v").await;
-    until_equal(&nodes).await;
-    let lagging = nodes.remove((leads + 1) % 3);
-    let id = lagging.identity().member_id;
-    net.1.lock().entry(id).or_default().cancel();
-    let leads = leader(&nodes).await;
-    let old = put_at(&nodes[leads], "k", "old").await;
-    // Prolong the partition, so that the write becomes old. A watch may report recent writes, and how recent depends on
-    // the round trip that follows its request.
-    until_heartbeats(&nodes[1 - leads], 10).await;
-    let request = lagging.store().arrival();
-    assert!(request.revision() < old);
-    net.1.lock().remove(&id);
-    assert_eq!(watch_start(&lagging, request).await, old);
-    assert_eq!(lagging.machine().store.revision(), old);
-    for node in nodes.into_iter().chain([lagging]) {
-        net.stop(node).await;
-    }
-}
-
-#[tokio::test]
 async fn member_without_a_leader_creates_watches_at_once() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found(&scratch, 3).await;

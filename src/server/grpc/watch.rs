@@ -20,7 +20,7 @@ use kv_net::rpc::outbox::{BATCH_BYTES, Outbox};
 use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::watch_frame::Frame;
 use kv_net::rpc::{Inbound, Method, request_bytes};
-use kv_raft::{Arrival, LeaderAnswer, Store};
+use kv_raft::{Arrival, Store};
 use kv_runtime::task;
 use kv_state::auth::Who;
 use tokio::task::coop::unconstrained;
@@ -50,7 +50,6 @@ pub(crate) async fn watch(call: Call, inbound: Inbound<Received>) -> Result<Mess
         call,
         requests,
         ticker: None,
-        leader: LeaderAnswer::default(),
     };
     let follow = remote.in_turns(task::boxed(watching.follow(arrivals)));
     member.streams.spawn("watch", follow);
@@ -101,7 +100,6 @@ struct Watching {
     call: Call,
     requests: Requests,
     ticker: Option<Interval>,
-    leader: LeaderAnswer,
 }
 
 impl Watching {
@@ -134,13 +132,10 @@ impl Watching {
                 if request.progress_notify && self.ticker.is_none() {
                     self.ticker = Some(jittered(self.call.member.config.progress_interval));
                 }
-                let mut leader = std::mem::take(&mut self.leader);
                 let prepared = async {
                     let now = match request.start_revision {
                         // Box the future that finds the start revision, so that the future of a stream stays small.
-                        0 => {
-                            Box::pin(self.call.member.store.watch_start(arrival, &mut leader)).await
-                        }
+                        0 => Box::pin(self.call.member.store.watch_start(arrival)).await,
                         _ => arrival.revision(),
                     };
                     (now, self.identify(&request).await)
@@ -152,7 +147,6 @@ impl Watching {
                     () = self.requests.ended() => return Ok(()),
                     prepared = prepared => prepared,
                 };
-                self.leader = leader;
                 let who = match identified {
                     Ok(who) => Ok(who),
                     Err(Error::Api(error)) => {
@@ -406,7 +400,6 @@ mod tests {
                 call: call(&server),
                 requests,
                 ticker: None,
-                leader: LeaderAnswer::default(),
             };
             drop(responses);
             let create = WatchCreateRequest {
