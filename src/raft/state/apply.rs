@@ -146,7 +146,7 @@ impl Applier {
                 next = last.log_id.index() + 1;
             }
             match self.run(&mut run, values.take())? {
-                None => continue,
+                None if next >= end => break,
                 Some(Pause::Load(missing)) => {
                     // Apply does not queue behind the reads of clients.
                     let state = state.clone();
@@ -158,7 +158,8 @@ impl Applier {
                     values = Some(blocking(load).await);
                 }
                 Some(Pause::Full) => tokio::time::sleep(CAPACITY_CHECK_INTERVAL).await,
-                Some(Pause::Yield) => tokio::task::yield_now().await,
+                // The watch hub must read the changes of a run before later ones evict them.
+                None | Some(Pause::Yield) => tokio::task::yield_now().await,
             }
             if state.tables.has_ended() {
                 // Nothing is lost, because the entries are in the log. A failure of the tables was already logged.

@@ -43,7 +43,9 @@ pub(crate) use self::watcher::range;
 /// Maximum number of queued requests from all streams to the hub: enough for a burst of new watchers after clients
 /// reconnect. When the queue is full, streams wait.
 const QUEUED_COMMANDS: usize = 1024;
-/// Maximum number of changes, and of requests, that the hub handles before it yields to other tasks.
+/// Maximum number of changes that the hub handles before it yields. One run of apply has fewer, so the hub keeps up.
+const CHANGES_PER_STEP: usize = 2048;
+/// Maximum number of requests that the hub handles before it yields to other tasks.
 const ITEMS_PER_STEP: usize = 256;
 /// Maximum number of revisions in one slice of history for unsynced watchers, as in etcd.
 const SLICE_REVISIONS: usize = 1000;
@@ -429,7 +431,7 @@ impl HubTask {
             self.jump().await;
             return Ok(false);
         }
-        let Ok(changes) = self.tail.read(ITEMS_PER_STEP) else {
+        let Ok(changes) = self.tail.read(CHANGES_PER_STEP) else {
             self.jump().await;
             return Ok(true);
         };
@@ -458,7 +460,7 @@ impl HubTask {
                     .iter()
                     .rfind(|change| change.events.len() > MAX_SYNCED_PREVIOUS);
                 self.kept = large.cloned().or(self.kept.take());
-                return Ok(changes.len() == ITEMS_PER_STEP);
+                return Ok(changes.len() == CHANGES_PER_STEP);
             }
         }
     }
