@@ -40,8 +40,8 @@ use crate::state::snapshot;
 use crate::state::snapshot::Content;
 
 /// The maximum number of requests in progress on one connection. At this limit, no further requests are read. The limit
-/// exceeds the 128 appends that a leader pipelines, so that appends never wait.
-const MAX_PENDING_REQUESTS: usize = 256;
+/// exceeds the 512 appends that a leader pipelines, so that appends never wait.
+const MAX_PENDING_REQUESTS: usize = 1024;
 
 /// Requests for the sender's clients do not count towards that limit, because renewals would wait unread behind them.
 /// Beyond this number, they are rejected. A member sends half as many, and more only for cancelled calls.

@@ -32,7 +32,7 @@ use crate::state::snapshot::Content;
 
 /// Limits on the number and the bytes of unanswered appends to one follower. They are high enough to keep the
 /// connection busy during a round trip, and low enough that all appends are sent within an election timeout.
-const APPENDS_IN_FLIGHT: usize = 128;
+const APPENDS_IN_FLIGHT: usize = 512;
 const APPEND_BYTES_IN_FLIGHT: usize = 8 << 20;
 
 /// Creates openraft's clients.

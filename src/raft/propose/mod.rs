@@ -1,7 +1,7 @@
 //! Batches proposals into log entries, and appends them or forwards them to the leader.
 //!
-//! There is no batching timer. The number of entries in flight is limited, and proposals that queue up meanwhile share
-//! the next entry. Cancelled proposals are left out.
+//! The entries in flight are limited by a [`Window`], and proposals that queue up meanwhile share the next entry.
+//! Cancelled proposals are left out.
 //!
 //! A proposal is applied at most once, even if leaders or connections fail. Each entry is addressed to the leader of
 //! one term. Once an entry of a later term is applied here, the unapplied proposals of the earlier term can never be
@@ -12,6 +12,7 @@
 pub(crate) mod request;
 #[cfg(test)]
 mod tests;
+mod window;
 
 use std::collections::{BTreeMap, HashMap, VecDeque, hash_map};
 use std::sync::Arc;
@@ -37,22 +38,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::window::{Sent, Window};
 use crate::log::entry::{Batch, Types};
 use crate::log::{Log, entry};
 use crate::peers::link::{Answer, Ask, Links};
 use crate::peers::wire::Lane;
 use crate::role::{Role, Route};
 use crate::state::apply::Adapter;
-
-/// The maximum number of log entries in flight while this member is the only voter. A higher limit would give smaller
-/// entries, not more throughput.
-const ENTRIES_IN_FLIGHT: usize = 4;
-/// Replaces [`ENTRIES_IN_FLIGHT`] while the entries are full, so that each sync takes more of them.
-const FULL_ENTRIES_IN_FLIGHT: usize = 8;
-/// The maximum number of log entries in flight if there are other voters. It is lower, because each entry then costs a
-/// sync and several messages on every member.
-const ENTRIES_IN_FLIGHT_TO_OTHERS: usize = 2;
-const _: () = assert!(ENTRIES_IN_FLIGHT_TO_OTHERS <= ENTRIES_IN_FLIGHT);
 
 /// How long proposing pauses after the leader has rejected an entry, or while the log's disk is behind. A leader change
 /// ends the pause early. The first pauses after it are shorter, because a new leader is ready within milliseconds.
@@ -61,7 +53,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(1);
 
 /// Completes when an entry is no longer in flight. Returns its proposals if it was certainly not appended to the log.
 /// Otherwise, their waiters get a response when it is applied, or are requeued in a later term.
-type Submission = BoxFuture<'static, Option<Vec<Pending>>>;
+type Submission = BoxFuture<'static, (Sent, Option<Vec<Pending>>)>;
 
 /// Passes queued proposals to openraft, or to the remote leader.
 pub(crate) struct Proposer {
@@ -87,8 +79,7 @@ impl Proposer {
         let mut queue = Queue::default();
         let mut in_flight = FuturesUnordered::<Submission>::new();
         let (mut is_paused, mut pause) = (false, FIRST_PAUSE);
-        // True if the last entry has left proposals in the queue.
-        let mut was_full = false;
+        let mut window = Window::default();
         loop {
             let to = match route.borrow_and_update().route() {
                 // An entry of a new term can be applied before its leader is reported. A proposal for the old leader
@@ -96,45 +87,43 @@ impl Proposer {
                 Route::To { term, .. } if term < *self.terms.borrow() => Route::Nowhere,
                 to => to,
             };
-            let max_in_flight = if !self.log.is_sole_voter() {
-                ENTRIES_IN_FLIGHT_TO_OTHERS
-            } else if was_full {
-                FULL_ENTRIES_IN_FLIGHT
-            } else {
-                ENTRIES_IN_FLIGHT
-            };
+            window.is_sole_voter = self.log.is_sole_voter();
             while let Ok(waiting) = self.queue.try_recv() {
                 queue.push(waiting);
             }
-            queue.tick(Instant::now());
+            let now = Instant::now();
+            queue.tick(now);
             queue.refuse_outdated(to);
-            while !is_paused && to != Route::Nowhere && in_flight.len() < max_in_flight {
+            while !is_paused && to != Route::Nowhere && window.wait(now) == Some(Duration::ZERO) {
                 // The followers can commit without this member's disk. Wait for that disk here, or a full queue of the
                 // log would block the consensus thread, and with it the heartbeats.
                 is_paused = matches!(to, Route::Here { .. }) && self.log.has_backlog();
-                if !is_paused && let Some(submission) = self.send_entry(to, &mut queue).await {
+                if !is_paused
+                    && let Some(submission) = self.send_entry(to, &mut queue, &mut window).await
+                {
                     in_flight.push(submission);
-                    was_full = !queue.is_empty();
                 } else {
                     break;
                 }
             }
             // New proposals wake this task only if it can send them.
-            let can_receive = !is_paused && in_flight.len() < max_in_flight;
+            let wait = window.wait(now);
+            let can_receive = !is_paused && wait == Some(Duration::ZERO);
             let timeout = if is_paused {
                 pause
             } else if queue.is_rationed() {
                 FIRST_PAUSE
             } else {
-                TICK
+                wait.filter(|_| !can_receive).unwrap_or(TICK)
             };
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => return,
-                Some(refused) = in_flight.next() => if let Some(waiting) = refused {
-                    queue.put_back(waiting);
-                    is_paused = true;
-                },
+                Some((sent, refused)) = in_flight.next() => {
+                    window.complete(sent);
+                    is_paused |= refused.is_some();
+                    queue.put_back(refused.unwrap_or_default());
+                }
                 Some(waiting) = self.queue.recv(), if can_receive => queue.push(waiting),
                 Some(more) = self.forwarded.recv(), if queue.can_queue_forwarded() => {
                     queue.push_forwarded(more);
@@ -159,12 +148,19 @@ impl Proposer {
     }
 
     /// Puts queued proposals into an entry, and sends it. Returns `None` if no proposal can be sent.
-    async fn send_entry(&self, to: Route, queue: &mut Queue) -> Option<Submission> {
+    async fn send_entry(
+        &self,
+        to: Route,
+        queue: &mut Queue,
+        window: &mut Window,
+    ) -> Option<Submission> {
         let (Route::Here { term } | Route::To { term, .. }) = to else {
             return None;
         };
-        let (batch, waiters, taken) =
+        let (batch, waiters, taken, cost) =
             queue.next_entry(self.clock.wall_ms(), self.tables.is_nearly_full())?;
+        let is_full = !queue.is_empty() || !queue.forwarded.is_empty();
+        let sent = window.send(cost, batch.proposals().len(), is_full);
         // Register the waiters first, because the entry may be applied at once. A waiter registered too late would get no
         // response, and its proposal would be repeated in the next term.
         self.waiters.add(&batch, waiters, term);
@@ -180,7 +176,7 @@ impl Proposer {
                 let waiter = waiters.take_refused(proposal, term)?;
                 Some(Pending::new(proposal.clone(), waiter))
             });
-            is_refused.then(|| refused.collect())
+            (sent, is_refused.then(|| refused.collect()))
         });
         Some(submission.boxed())
     }
@@ -263,7 +259,7 @@ const ALLOWANCE: usize = ENTRY_BYTES;
 /// fills the write buffer, and counts as a stall.
 pub(crate) const TICK: Duration = Duration::from_millis(250);
 
-/// Capacity of the queue of forwarded batches. Each member has only a few in flight.
+/// Capacity of the queue of forwarded batches. More wait on their connections.
 pub(crate) const MAX_FORWARDED: usize = 64;
 
 /// Returns the part of an entry that `proposals` take, by their number, `bytes`, weight or kept values. A whole entry costs
@@ -424,15 +420,15 @@ impl Queue {
         Some(next)
     }
 
-    /// Returns the next entry, the waiters of its first proposals, and the result senders of the forwarded batches that
-    /// follow them. Cancelled proposals are left out.
+    /// Returns the next entry, the waiters of its first proposals, the result senders of the forwarded batches that
+    /// follow them, and its cost. Cancelled proposals are left out.
     ///
     /// All proposals get the time `now_ms`. The leader does this last, so times follow the order of the log.
     pub(crate) fn next_entry(
         &mut self,
         now_ms: i64,
         is_buffer_short: bool,
-    ) -> Option<(Batch, Vec<Waiter>, Vec<Taken>)> {
+    ) -> Option<(Batch, Vec<Waiter>, Vec<Taken>, usize)> {
         if !is_buffer_short {
             self.rationed.clear();
         }
@@ -445,7 +441,7 @@ impl Queue {
                 waiters.push(next.waiter);
             }
         }
-        let (mut taken, mut used) = (Vec::new(), 0);
+        let (mut taken, own, mut used) = (Vec::new(), used, 0);
         while let Some(next) = self.forwarded.front() {
             let cost = cost(&next.proposals, next.bytes);
             if !fits(used, cost) {
@@ -465,7 +461,7 @@ impl Queue {
         {
             origin.wall_time_ms = now_ms;
         }
-        Some((Batch::new(proposals), waiters, taken))
+        Some((Batch::new(proposals), waiters, taken, own + used))
     }
 }
 

@@ -98,7 +98,7 @@ fn forwarded_and_local_proposals_share_an_entry() {
     batches
         .into_iter()
         .for_each(|batch| queue.push_forwarded(batch));
-    let (batch, waiters, taken) = queue.next_entry(NOW, false).expect("an entry");
+    let (batch, waiters, taken, _) = queue.next_entry(NOW, false).expect("an entry");
     assert_eq!(ids(&batch), [0, 1, 2, 10, 11, 20, 21, 22]);
     assert_eq!(taken.len(), 2);
     let origins = batch
@@ -196,7 +196,7 @@ fn transactions_with_many_ranges_are_spread_over_entries() {
 fn cancelled_proposals_are_skipped_and_requeued_ones_come_first() {
     let (mut queue, mut response) = queue([1; 4]);
     response.remove(2);
-    let (batch, waiters, _) = queue.next_entry(NOW, false).expect("an entry");
+    let (batch, waiters, ..) = queue.next_entry(NOW, false).expect("an entry");
     assert_eq!(ids(&batch), [0, 1, 3]);
     response.remove(0);
     let _late = add(&mut queue, &Arc::default(), 9, [put(1)]);
