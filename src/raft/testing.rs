@@ -8,10 +8,13 @@ use std::thread::ThreadId;
 use std::time::Duration;
 
 use kv_base::{Fault, tables};
-use kv_runtime::testing::wait::holds_within;
+use kv_runtime::testing::wait::{holds_within, inject_delay_async};
 use kv_storage::catalog::Catalog;
 use kv_storage::disk::{DirLock, Disk, File, RealDisk};
 use openraft::base::BoxFuture;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use crate::{Connect, Identity, Lane, Wire};
 
@@ -24,6 +27,33 @@ impl Connect for Alone {
     fn open(&self, _: Identity, _: u64, _: Lane) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
         Box::pin(async { Err(io::ErrorKind::NotConnected.into()) })
     }
+}
+
+/// Copies a stream with a `delay`, and without a limit on its bandwidth.
+pub async fn relay(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    delay: Duration,
+) {
+    let (sender, mut in_flight) = mpsc::unbounded_channel();
+    let read = async move {
+        let mut bytes = vec![0; 1 << 16];
+        while let Ok(count @ 1..) = from.read(&mut bytes).await
+            && sender
+                .send((Instant::now() + delay, bytes[..count].to_vec()))
+                .is_ok()
+        {}
+    };
+    let write = async move {
+        while let Some((due, bytes)) = in_flight.recv().await {
+            if due > Instant::now() {
+                inject_delay_async(due - Instant::now()).await;
+            }
+            to.write_all(&bytes).await?;
+        }
+        to.shutdown().await
+    };
+    tokio::join!(read, write).1.ok();
 }
 
 /// The real disk, whose operations block while their flag is set. Records the thread that opened the catalog.

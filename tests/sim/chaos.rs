@@ -66,10 +66,14 @@ struct World {
     servers: BTreeMap<Host, Server>,
     last_host: Host,
     cuts: Cuts,
+    /// The delay of each message between members.
+    delay: Duration,
 }
 
 impl World {
-    fn new(rng: Rng, route: Route) -> World {
+    fn new(mut rng: Rng, route: Route) -> World {
+        let delay = Duration::from_millis([0, 0, 1, 5, 25][rng.usize(..5)]);
+        println!("a round trip between members takes {:?}", 2 * delay);
         let dir = TempDir::new("chaos");
         let ports = Arc::new(Mutex::new(BTreeMap::new()));
         let context = ClientContext {
@@ -90,6 +94,7 @@ impl World {
             servers: BTreeMap::new(),
             last_host: 0,
             cuts: Cuts::default(),
+            delay,
         };
         let prepared = (0..MEMBERS).map(|number| world.prepare(number, &[]));
         let founders = Server::found(prepared.collect());
@@ -110,7 +115,9 @@ impl World {
         let mut server = Server::prepare_member(self.dir.path(), number, args);
         server.add_flag("--wait-for-disk=0s".into());
         let runtime = self.runtime.handle();
-        let gate = self.cuts.gate(runtime, number + 1, server.peer_port());
+        let gate = self
+            .cuts
+            .gate(runtime, number + 1, server.peer_port(), self.delay);
         server.set_advertised_peer_port(gate);
         server
     }

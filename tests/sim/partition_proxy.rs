@@ -6,10 +6,11 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::time::Duration;
 
 use futures_util::FutureExt;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::net::tcp::OwnedReadHalf;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -32,8 +33,9 @@ impl Cuts {
         self.0.send_modify(BTreeSet::clear);
     }
 
-    /// Starts a proxy for member `to`, which listens on `port`. Returns the port that its peers must use.
-    pub fn gate(&self, runtime: &Handle, to: Host, port: u16) -> u16 {
+    /// Starts a proxy for member `to`, which listens on `port`. Returns the port that its peers must use. Each
+    /// direction gets the `delay`.
+    pub fn gate(&self, runtime: &Handle, to: Host, port: u16, delay: Duration) -> u16 {
         let gate = runtime.block_on(TcpListener::bind("127.0.0.1:0"));
         let gate = gate.expect("a free port");
         let address = gate.local_addr().expect("it is bound");
@@ -51,7 +53,7 @@ impl Cuts {
                 for caller in callers {
                     let (caller, from) = caller.expect("a caller");
                     if let Some(from) = owner(&table, from.port(), address.port()) {
-                        tokio::spawn(connect(caller, port, (from, to), cuts.clone()));
+                        tokio::spawn(connect(caller, port, (from, to), cuts.clone(), delay));
                     }
                 }
             }
@@ -61,19 +63,25 @@ impl Cuts {
 }
 
 /// Connects `caller` to the member that listens on `port`.
-async fn connect(caller: TcpStream, port: u16, (from, to): Link, cuts: Cuts) {
+async fn connect(caller: TcpStream, port: u16, (from, to): Link, cuts: Cuts, delay: Duration) {
     let Ok(member) = TcpStream::connect(("127.0.0.1", port)).await else {
         return;
     };
     let (read, write) = caller.into_split();
     let (answers, requests) = member.into_split();
+    let [write, requests] = [write, requests].map(|socket| {
+        socket.as_ref().set_nodelay(true).ok();
+        let (near, far) = tokio::io::duplex(64 << 10);
+        tokio::spawn(kv_raft::testing::relay(far, socket, delay));
+        near
+    });
     tokio::spawn(forward(answers, write, (to, from), cuts.0.subscribe()));
     forward(read, requests, (from, to), cuts.0.subscribe()).await;
 }
 
 async fn forward(
     mut from: OwnedReadHalf,
-    mut to: OwnedWriteHalf,
+    mut to: DuplexStream,
     link: Link,
     mut cuts: watch::Receiver<BTreeSet<Link>>,
 ) {

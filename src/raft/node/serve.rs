@@ -115,7 +115,7 @@ impl Node {
         let sent = metrics::PEER_SENT_BYTES.with_label_values(&[&format!("{from:x}")]);
         // The futures are first polled in arrival order, so the requests reach openraft in that order.
         let mut answers = FuturesUnordered::new();
-        let mut out = BytesMut::new();
+        let (mut out, mut limit) = (BytesMut::new(), MAX_PENDING_REQUESTS);
         loop {
             let for_clients = MAX_CLIENT_REQUESTS - connection.clients.available_permits();
             tokio::select! {
@@ -130,10 +130,14 @@ impl Node {
                     sent.inc_by(out.len() as u64);
                     out.clear();
                 }
-                next = frames.next::<PeerRequest>(), if answers.len() < MAX_PENDING_REQUESTS + for_clients => {
+                next = frames.next::<PeerRequest>(), if answers.len() < limit + for_clients => {
                     let Some((number, request)) = next? else {
                         return Ok(());
                     };
+                    // The chunks of a snapshot are stored one after the other.
+                    if matches!(request.ask, Some(Ask::Snapshot(_))) {
+                        limit = 1;
+                    }
                     let connection = connection.clone();
                     answers.push(async move { (number, connection.respond(request).await) });
                 }
@@ -504,6 +508,9 @@ impl Connection {
         }
         let (installer, from) = (self.node.installer().clone(), format!("{:x}", self.from));
         let begun = self.snapshot.lock().take();
+        if begun.is_none() && part.offset > 0 {
+            return Ok(refuse("an earlier chunk of this snapshot was rejected"));
+        }
         let push = move || {
             let mut receiver = begun.map_or_else(|| installer.receive(&from), Ok)?;
             receiver.push(part.offset, &part.data).map(|()| receiver)

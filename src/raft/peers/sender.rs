@@ -1,14 +1,16 @@
 //! Sends a snapshot to a follower that needs entries which the log no longer has.
 //!
-//! The leader streams its tables as of the start of the transfer. It waits for the response to each chunk, and then
-//! pauses for as long as the chunk took.
+//! The leader streams its tables as of the start of the transfer. Several chunks are in flight, so the distance does
+//! not limit the rate. Heartbeats and entries have their own connections.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_api::kvpb::{Ping, SnapshotPart};
 use kv_base::{metrics, text};
+use kv_net::flow::BUDGET;
 use kv_runtime::blocking::blocking;
 use kv_state::machine::snapshot::Export;
 use tracing::{info, warn};
@@ -20,8 +22,8 @@ use crate::log::retention::Retention;
 use crate::state::State;
 use crate::state::snapshot::ActiveTransfer;
 
-/// The longest pause after a chunk. One delayed chunk does not mean that the next one will be slow.
-const MAX_PAUSE: Duration = Duration::from_millis(100);
+/// The most bytes that wait for their response. That gives 330 MB/s at a round trip of 50 ms.
+const BYTES_IN_FLIGHT: usize = 16 << 20;
 
 /// The timeout of the ping that precedes a transfer.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,10 +32,10 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(10);
 
 /// The size of a snapshot chunk in bytes. It is limited because the consensus thread copies and checksums each chunk.
-const CHUNK_BYTES: usize = 4 << 20;
+const CHUNK_BYTES: usize = 2 << 20;
 
 /// The timeout for each snapshot chunk except the last. A stuck transfer must end, because it pauses compaction. A
-/// chunk takes 32 s at the lowest supported bandwidth.
+/// chunk takes 16 s at the lowest supported bandwidth.
 pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The leader's side of a transfer.
@@ -112,8 +114,10 @@ impl Sender {
         let applied = export.header().applied.map_or(0, |applied| applied.index);
         assert!(applied >= self.from, "the applied index never decreases");
         let (mut offset, mut piece) = (0, Some(Bytes::new()));
+        let window = BYTES_IN_FLIGHT.min(BUDGET.limit() / 32) as u64;
+        // The offset and the response of each chunk in flight.
+        let mut unanswered = VecDeque::new();
         loop {
-            let start = Instant::now();
             if piece.as_ref().is_some_and(Bytes::is_empty) {
                 let state = self.state.clone();
                 let next;
@@ -133,26 +137,31 @@ impl Sender {
                 last: data.is_none(),
                 data: data.unwrap_or_default(),
             };
+            let (start, last) = (offset, part.last);
             offset += part.data.len() as u64;
-            let last = part.last;
-            let answer = if last {
-                link.ask(Ask::Snapshot(part)).await
-            } else {
-                link.ask_within(Ask::Snapshot(part), CHUNK_TIMEOUT).await
-            };
-            let vote = match answer? {
-                Answer::Snapshot(vote) => entry::vote_from(&vote),
-                Answer::Refusal(refusal) => {
-                    self.is_full = refusal.full;
-                    return Err(failed(refusal.reason));
+            unanswered.push_back((start, link.ask(Ask::Snapshot(part))));
+            while let Some((_, answer)) =
+                unanswered.pop_front_if(|(start, _)| last || offset - *start >= window)
+            {
+                let installs = last && unanswered.is_empty();
+                let limit = if installs {
+                    Duration::MAX
+                } else {
+                    CHUNK_TIMEOUT
+                };
+                let answer = tokio::time::timeout(limit, answer).await;
+                let vote = match answer.map_err(|_| failed("request timed out".into()))?? {
+                    Answer::Snapshot(vote) => entry::vote_from(&vote),
+                    Answer::Refusal(refusal) => {
+                        self.is_full = refusal.full;
+                        return Err(failed(refusal.reason));
+                    }
+                    _ => return Err(failed("unexpected response".into())),
+                };
+                if installs || vote > self.vote {
+                    return Ok((vote, offset));
                 }
-                _ => return Err(failed("unexpected response".into())),
-            };
-            if last || vote > self.vote {
-                return Ok((vote, offset));
             }
-            // Leave CPU and disk time for other work, on both members.
-            tokio::time::sleep(start.elapsed().min(MAX_PAUSE)).await;
         }
     }
 }

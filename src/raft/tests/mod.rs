@@ -3,6 +3,7 @@
 mod calls;
 mod cluster;
 mod data_dir;
+mod distance;
 mod isolation;
 mod join_flag;
 mod joining;
@@ -38,6 +39,7 @@ use kv_api::kvpb::member_change::Change;
 use kv_base::Fault;
 use kv_base::tables::{Batch as Writes, Table};
 use kv_net::{Url, flow};
+use kv_runtime::blocking::SimScheduler;
 use kv_runtime::clock::RealClock;
 use kv_runtime::supervisor::{Group, Supervisor};
 use kv_runtime::testing::wait::{holds_within, inject_delay_async, retry, until};
@@ -50,7 +52,7 @@ use kv_storage::disk::{Disk, RealDisk};
 use openraft::base::BoxFuture;
 use openraft::storage::RaftLogStorage;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
+use tokio::io::DuplexStream;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -59,7 +61,7 @@ use super::log::{LogStore, entry};
 use super::propose::Pending;
 use super::*;
 use crate::admission::{Admission, KnownMember, Mode, Newcomer, PeerPort};
-use crate::testing::{Alone, Held};
+use crate::testing::{Alone, Held, relay};
 
 /// The path of a data directory that does not exist yet, in a temporary directory.
 struct Scratch {
@@ -220,17 +222,6 @@ fn pipe(way: Duration) -> (DuplexStream, DuplexStream) {
     (near, beyond)
 }
 
-async fn relay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, way: Duration) {
-    let mut bytes = vec![0; 1 << 16];
-    while let Ok(count @ 1..) = from.read(&mut bytes).await {
-        inject_delay_async(way).await;
-        if to.write_all(&bytes[..count]).await.is_err() {
-            return;
-        }
-    }
-    to.shutdown().await.ok();
-}
-
 impl Connect for Net {
     fn learn(&self, _: u64, _: &[String]) {}
 
@@ -292,7 +283,11 @@ impl Net {
         let (mut environment, _) = environment();
         environment.disk = disk;
         environment.connect = Arc::new(self.clone());
-        environment.threads = Some(real_threads());
+        if SimScheduler::current().is_some() {
+            environment.clock = Arc::new(distance::PausedClock(tokio::time::Instant::now()));
+        } else {
+            environment.threads = Some(real_threads());
+        }
         let node = Node::start(options, environment).await.expect("no fault");
         let id = node.identity().member_id;
         self.0.lock().insert(id, node.clone());
@@ -376,13 +371,6 @@ async fn until_equal(nodes: &[Node]) {
 /// Returns the start revision of a watch.
 async fn watch_start(node: &Node, request: Arrival) -> i64 {
     node.store().watch_start(request).await
-}
-
-/// Waits until a follower in an idle cluster has received `count` more heartbeats.
-async fn until_heartbeats(follower: &Node, count: u64) {
-    // The last write may still cause two append requests: its entry, and its commit index.
-    let goal = follower.appends().1 + 2 + count;
-    until("heartbeats arrive", || follower.appends().1 >= goal).await;
 }
 
 /// Returns what the other members know about a starting member.
