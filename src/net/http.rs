@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::TryFutureExt;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -21,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::flow::Kind;
 use super::remote::Remote;
-use super::rpc::body::Body;
+use super::rpc::body::{Body, InPieces};
 use super::stream::{FIRST_BYTES, Stream};
 use super::tls::Acceptor;
 use super::{outgoing, tls};
@@ -269,9 +270,12 @@ impl Connection {
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let (service, remote) = (self.service, self.remote.clone());
-        let handler = service_fn(move |request| service.clone().respond(request, remote.clone()));
+        let respond = move |request| service.clone().respond(request, remote.clone());
         let stopped = self.stop.cancelled();
         if http2 {
+            let handler = service_fn(move |request| {
+                respond(request).map_ok(|response| response.map(InPieces::from))
+            });
             let (io, sender) = outgoing::gather(io);
             let connection = self
                 .settings
@@ -288,7 +292,7 @@ impl Connection {
             let connection = self
                 .settings
                 .http1()
-                .serve_connection(TokioIo::new(io), handler);
+                .serve_connection(TokioIo::new(io), service_fn(respond));
             let mut connection = Box::pin(connection.with_upgrades());
             tokio::select! {
                 ended = connection.as_mut() => return Ok(ended?),

@@ -1,7 +1,7 @@
 //! The body of an HTTP response: a complete text, a unary gRPC response, or a stream.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 use futures_util::{Stream, StreamExt, stream};
@@ -148,5 +148,57 @@ impl http_body::Body for Body {
             // fail the call.
             Body::Unary(_) | Body::Stream(_) => SizeHint::default(),
         }
+    }
+}
+
+/// Above this size, data is sent in pieces of [`PIECE_BYTES`], the usual size of an HTTP/2 frame.
+const WHOLE_BYTES: usize = 128 << 10;
+const PIECE_BYTES: usize = 16 << 10;
+
+/// A body for HTTP/2. h2 gives a connection's window to its streams in order, and to each as much as it has data. A small
+/// response would wait for whole large ones, so those reach h2 in pieces.
+pub(crate) struct InPieces {
+    body: Body,
+    rest: Option<Box<Data>>,
+}
+
+impl From<Body> for InPieces {
+    fn from(body: Body) -> InPieces {
+        InPieces { body, rest: None }
+    }
+}
+
+impl http_body::Body for InPieces {
+    type Data = Data;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Data>, Status>>> {
+        let mut rest = match self.rest.take() {
+            Some(rest) => rest,
+            None => match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+                Some(Ok(frame)) if frame.data_ref().map(Data::remaining) > Some(WHOLE_BYTES) => {
+                    Box::new(frame.into_data().unwrap_or_default())
+                }
+                other => return Poll::Ready(other),
+            },
+        };
+        // The last piece has the charge for all.
+        if rest.remaining() <= PIECE_BYTES {
+            return Poll::Ready(Some(Ok(Frame::data(*rest))));
+        }
+        let piece = rest.copy_to_bytes(PIECE_BYTES);
+        self.rest = Some(rest);
+        Poll::Ready(Some(Ok(Frame::data(piece.into()))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.rest.is_none() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
     }
 }
