@@ -21,8 +21,25 @@ const MAX_CONNECTIONS: usize = 1 << 24;
 /// While files or memory are short, an address with this many connections gets no more.
 const MANY_CONNECTIONS: usize = 256;
 
-/// The shortest time between two log lines about refused connections.
+/// The shortest time between two log lines about refused connections, or about failed ones.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Limits the rate of a log line.
+pub(crate) struct Seldom(Mutex<Option<Instant>>);
+
+impl Seldom {
+    pub(crate) const fn new() -> Seldom {
+        Seldom(Mutex::new(None))
+    }
+
+    /// Returns true at most once in each [`WARNING_INTERVAL`].
+    pub(crate) fn is_due(&self) -> bool {
+        let mut last = self.0.lock();
+        let is_due = last.is_none_or(|at| at.elapsed() > WARNING_INTERVAL);
+        *last = is_due.then(Instant::now).or(*last);
+        is_due
+    }
+}
 
 static OPEN: Mutex<Open> = Mutex::new(Open::new());
 
@@ -44,7 +61,6 @@ pub(crate) struct Source {
 struct Open {
     total: usize,
     by_source: BTreeMap<Source, usize>,
-    last_warning: Option<Instant>,
 }
 
 impl Open {
@@ -52,7 +68,6 @@ impl Open {
         Open {
             total: 0,
             by_source: BTreeMap::new(),
-            last_warning: None,
         }
     }
 
@@ -79,8 +94,8 @@ impl Slot {
         if open.add(source, limit, BUDGET.is_nearly_full()) {
             return Some(Slot(source));
         }
-        if (open.last_warning).is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
-            open.last_warning = Some(Instant::now());
+        static WARNINGS: Seldom = Seldom::new();
+        if WARNINGS.is_due() {
             warn!(
                 remote = source.ip.map(|ip| ip.to_string()),
                 connections = open.total,

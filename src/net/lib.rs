@@ -8,6 +8,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
+mod authority;
 mod connections;
 mod dial;
 pub mod dns;
@@ -26,6 +27,7 @@ pub mod testing;
 pub mod tls;
 mod url;
 
+pub use authority::Corrector;
 pub use connections::connection_limit;
 pub use dial::{Dialer, Page};
 pub use dns::lookup_srv;

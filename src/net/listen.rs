@@ -3,6 +3,7 @@
 //! Connections wait in the backlog until they are accepted, so a member can bind its addresses long before it is ready.
 //! One task accepts, and one task serves each connection. The stop token ends all of them.
 
+use std::error::Error;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use super::connections::{Slot, Source, connection_limit};
+use super::connections::{Seldom, Slot, Source, connection_limit};
 use super::http::{Connection, DynService, PREFACE, Settings};
 use super::remote::Remote;
 use super::stream::{FIRST_BYTES, Stream};
@@ -231,13 +232,28 @@ pub(super) async fn serve_with<F: Future<Output = ()> + Send + 'static>(
 
 /// Serves a connection on the calling thread until it ends.
 pub(super) async fn run(connection: Connection, socket: Accepted) {
+    let remote = connection.remote.address.clone();
     let served = match socket.register() {
         Ok(stream) => boxed(connection.run(stream)).await,
         Err(error) => Err(error.into()),
     };
-    if let Err(error) = served {
-        debug!(error = %error, "client connection failed");
+    let Err(error) = served else { return };
+    static WARNINGS: Seldom = Seldom::new();
+    match protocol_error(&*error).filter(|_| WARNINGS.is_due()) {
+        Some(error) => {
+            warn!(remote, error = %error, "closed a connection after a protocol error; check this client")
+        }
+        None => debug!(remote, error = %error, "client connection failed"),
     }
+}
+
+/// Returns the cause of `error`, if the client has violated HTTP.
+fn protocol_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |&error| error.source()).find(|error| {
+        error.downcast_ref().is_some_and(hyper::Error::is_parse)
+            || error.downcast_ref().is_some_and(h2::Error::is_library)
+            || error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::InvalidData)
+    })
 }
 
 async fn accept(

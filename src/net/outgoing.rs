@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
+use crate::authority::Corrector;
 use crate::packet::Packet;
 
 /// How long the acknowledgement of an HTTP/2 PING may wait for other data, so that both are sent in one write.
@@ -50,6 +51,8 @@ struct Buffered<IO> {
     io: IO,
     /// The bytes that the current poll of the connection has read.
     read: usize,
+    /// `None` once the connection is known to need none.
+    corrector: Option<Box<Corrector>>,
     packet: Packet,
     /// The timer for a delayed PING acknowledgement.
     pong_timer: Pin<Box<Sleep>>,
@@ -60,6 +63,7 @@ pub(crate) fn gather<IO>(io: IO) -> (Outgoing<IO>, Sender<IO>) {
     let gathered = Arc::new(Mutex::new(Buffered {
         io,
         read: 0,
+        corrector: Some(Box::default()),
         packet: Packet::new(),
         pong_timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
         is_delaying_pong: false,
@@ -146,6 +150,30 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Outgoing<IO> {
     }
 }
 
+impl<IO: AsyncRead + Unpin> Buffered<IO> {
+    fn poll_corrected(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.corrector.take_if(|corrector| corrector.is_done());
+        let Some(corrector) = &mut self.corrector else {
+            return Pin::new(&mut self.io).poll_read(cx, buffer);
+        };
+        while corrector.output.is_empty() {
+            let mut read = buffer.take(buffer.remaining());
+            ready!(Pin::new(&mut self.io).poll_read(cx, &mut read))?;
+            if read.filled().is_empty() {
+                break;
+            }
+            corrector.push(read.filled())?;
+        }
+        let length = corrector.output.len().min(buffer.remaining());
+        buffer.put_slice(&corrector.output.split_to(length));
+        Poll::Ready(Ok(()))
+    }
+}
+
 impl<IO: AsyncRead + Unpin> AsyncRead for Outgoing<IO> {
     fn poll_read(
         self: Pin<&mut Self>,
@@ -157,7 +185,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Outgoing<IO> {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        ready!(Pin::new(&mut gathered.io).poll_read(cx, buffer))?;
+        ready!(gathered.poll_corrected(cx, buffer))?;
         gathered.read += buffer.filled().len() - before;
         Poll::Ready(Ok(()))
     }
