@@ -1,4 +1,4 @@
-"""The measures and their goals, and the raw results from which they are calculated.
+"""The measures, and the raw results from which they are calculated.
 
 A figure is named SCENARIO.NAME. Its value is the median of all its samples.
 """
@@ -13,6 +13,7 @@ UNITS = {
     "B": [(2**30, " GiB"), (2**20, " MiB"), (2**10, " KiB"), (1, " B")],
     "/s": [(1, "/s")],
     "%": [(0.01, " %")],
+    "nodes": [(1, "")],
     "": [(1, "")],
 }
 
@@ -68,13 +69,11 @@ def divide(value, base):
 
 @dataclass
 class Row:
-    """A measure. `must` and `stretch` bound the ratio kv ÷ etcd: from below for a rate, otherwise from above."""
+    """A measure. For a rate and for nodes, more is better. Otherwise less is."""
 
     title: str
     figure: str
     unit: str
-    must: float = None
-    stretch: float = None
     # The figure of etcd, if it has another name.
     etcd_figure: str = None
 
@@ -83,49 +82,56 @@ class Row:
         etcd, kv = results.get(self.etcd_figure or self.figure, "etcd"), results.get(self.figure)
         return etcd, kv, divide(kv, etcd)
 
-    def verdict(self, ratio):
-        if self.must is None:
-            return ""
-        if ratio is None:
-            return "not measured"
-        for name, bound in (("stretch", self.stretch), ("met", self.must)):
-            if ratio >= bound if self.unit == "/s" else ratio <= bound:
-                return name
-        return "missed"
-
-    def goal(self):
-        return "" if self.must is None else f"{'≥' if self.unit == '/s' else '≤'} {self.must:g} ({self.stretch:g})"
+    def etcd_wins(self, results):
+        etcd, kv, _ = self.values(results)
+        return None not in (etcd, kv) and (etcd > kv if self.unit in ("/s", "nodes") else etcd < kv)
 
 
-GOALS = [
-    Row("puts of 100 clients: rate", "puts.rate", "/s", 2.3, 3),
-    Row("puts of 100 clients: CPU per put", "puts.cpu", "s", 0.27, 0.2),
-    Row("puts on three members: rate", "cluster_puts.rate", "/s", 2.3, 3),
-    Row("puts on three members: CPU per put", "cluster_puts.cpu", "s", 0.27, 0.2),
-    Row("puts of 64 KiB: rate", "large_puts.rate", "/s", 1.8, 2.5),
-    Row("puts of 64 KiB: CPU per put", "large_puts.cpu", "s", 0.5, 0.3),
-    Row("reads of 100 clients: rate", "reads.rate", "/s", 1.8, 3),
-    Row("reads of 100 clients: CPU per read", "reads.cpu", "s", 0.18, 0.15),
-    Row("put p99 at 500/s, a million keys", "million.p99", "s", 0.8, 0.5),
-    Row("put p99 at 500/s, one of three members down", "cluster_puts.member_down.p99", "s", 0.8, 0.5),
-    Row("progress notification beside writes, p99", "progress.p99", "s", 0.5, 0.2),
-    Row("memory after 100,000 puts, one member", "footprint.one.memory", "B", 0.7, 0.4),
-    Row("memory after 100,000 puts, three members", "footprint.three.memory", "B", 0.7, 0.4),
-    Row("memory per lease", "leases.memory", "B", 0.8, 0.5),
-    Row("idle member: memory", "idle.memory", "B", 0.6, 0.4),
-    Row("idle member: share of a core", "idle.cpu", "%", 0.5, 0.2),
-    Row("written per put, 100 clients, one member", "footprint.one.written", "B", 0.8, 0.5),
-    Row("written per put, 100 clients, three members", "footprint.three.written", "B", 0.8, 0.5),
-    Row("written per put, one client", "one_client.written", "B", 1, 0.5),
-    Row("HashKV of a million keys", "million.hash", "s", 0.5, 0.2),
-    Row("snapshot save, kv's format", "million.snapshot.native", "s", 0.5, 0.3),
-    Row("snapshot save, etcd's format", "million.snapshot.etcd", "s", 1.5, 1, etcd_figure="million.snapshot.native"),
-    Row("longest put during a compaction", "million.compact.longest_put", "s", 0.5, 0.2),
-    Row("failover after SIGTERM", "failover.SIGTERM", "s", 1, 0.7),
-    Row("failover after a network failure", "failover.SIGSTOP", "s", 1, 0.7),
-]
+def production(results):
+    """Yields the measures of production.py, for each condition that has run."""
+    yield Row("nodes of Kubernetes", "nodes.count", "nodes")
+    for scenario, condition in (("distance", "round trip"), ("slow_disk", "per sync")):
+        for time in results.curve(scenario, "leader.paced.p50"):
+            for title, figure, unit in WRITES:
+                for role in ("leader", "follower"):
+                    yield Row(f"{time} ms {condition}: {title}, {role}", f"{scenario}.{time}.{role}.{figure}", unit)
+    yield Row("30 ms round trip: new watch at a follower", "distance.30.watch.p50", "s")
+    yield Row("50 ms round trip: failures of 200 puts of 140 kB at once", "distance.50.burst.failed", "")
+    for time in (0, 50):
+        yield Row(f"{time} ms round trip: catch up by a snapshot of 131 MB", f"catch_up.{time}.time", "s")
+    yield Row("40 lists of 5 MB on one connection: median put", "one_connection.put.p50", "s")
+    yield Row("40 lists of 5 MB on one connection: lists", "one_connection.put.rate", "/s")
+    yield Row("quiet watches cancelled in 30 catch-ups", "quiet_watch.watch.failed", "")
 
-OTHERS = [
+
+WRITES = [("median put at 500/s", "paced.p50", "s"), ("puts of 1 KiB", "small.rate", "/s"), ("puts of 64 KiB", "large.rate", "/s")]
+
+LOOPBACK = [
+    Row("puts of 100 clients: rate", "puts.rate", "/s"),
+    Row("puts of 100 clients: CPU per put", "puts.cpu", "s"),
+    Row("puts on three members: rate", "cluster_puts.rate", "/s"),
+    Row("puts on three members: CPU per put", "cluster_puts.cpu", "s"),
+    Row("puts of 64 KiB: rate", "large_puts.rate", "/s"),
+    Row("puts of 64 KiB: CPU per put", "large_puts.cpu", "s"),
+    Row("reads of 100 clients: rate", "reads.rate", "/s"),
+    Row("reads of 100 clients: CPU per read", "reads.cpu", "s"),
+    Row("put p99 at 500/s, a million keys", "million.p99", "s"),
+    Row("put p99 at 500/s, one of three members down", "cluster_puts.member_down.p99", "s"),
+    Row("progress notification beside writes, p99", "progress.p99", "s"),
+    Row("memory after 100,000 puts, one member", "footprint.one.memory", "B"),
+    Row("memory after 100,000 puts, three members", "footprint.three.memory", "B"),
+    Row("memory per lease", "leases.memory", "B"),
+    Row("idle member: memory", "idle.memory", "B"),
+    Row("idle member: share of a core", "idle.cpu", "%"),
+    Row("written per put, 100 clients, one member", "footprint.one.written", "B"),
+    Row("written per put, 100 clients, three members", "footprint.three.written", "B"),
+    Row("written per put, one client", "one_client.written", "B"),
+    Row("HashKV of a million keys", "million.hash", "s"),
+    Row("snapshot save, kv's format", "million.snapshot.native", "s"),
+    Row("snapshot save, etcd's format", "million.snapshot.etcd", "s", etcd_figure="million.snapshot.native"),
+    Row("longest put during a compaction", "million.compact.longest_put", "s"),
+    Row("failover after SIGTERM", "failover.SIGTERM", "s"),
+    Row("failover after a network failure", "failover.SIGSTOP", "s"),
     Row("Kubernetes objects: CPU per write", "kubernetes.cpu", "s"),
     Row("Kubernetes objects: written per write", "kubernetes.written", "B"),
     Row("Kubernetes objects: memory", "kubernetes.memory", "B"),
@@ -145,23 +151,3 @@ OTHERS = [
 
 REQUESTS = {"put": "put", "get": "get", "page": "page of 500"}
 OPERATIONS = {"join": "join of the second member", "compact": "compaction", "defragment": "defragmentation", "backup": "backup"}
-
-
-def scale_goals(results):
-    """Yields the title, the value, the unit and the upper bound of each goal of the scale scenarios that have run."""
-    if memory := results.curve("many_keys", "memory"):
-        first, last = min(memory), max(memory)
-        at = f"at {show_keys(last)} keys"
-        yield f"memory per key {at}", memory[last] / last, "B", 110
-        yield f"restart {at}", results.get(f"many_keys.{last}.restart"), "s", 30
-        for request, title in REQUESTS.items():
-            for cost, word in (("cpu", "CPU"), ("latency", "latency")):
-                costs = results.curve("many_keys", f"{request}.{cost}")
-                yield f"{title}: {word} {at} ÷ at {show_keys(first)}", divide(costs.get(last), costs.get(first)), "", 2
-    if size := results.get("much_data.bytes"):
-        for operation, title in OPERATIONS.items():
-            yield f"{size / 1e9:.3g} GB: longest put during the {title}", results.get(f"much_data.{operation}.longest_put"), "s", 0.25
-
-
-def scale_verdict(value, bound):
-    return "not measured" if value is None else "met" if value <= bound else "missed"

@@ -19,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import process
+import production
 import report
 import rows
 import scale
@@ -28,7 +29,8 @@ from trial import Trial
 
 ROOT = Path(__file__).resolve().parents[2]
 DIST = ROOT / "target/x86_64-unknown-linux-gnu/dist/kv"
-GROUPS = {"comparison": list(scenarios.PAIRS), "scale": scale.SCENARIOS}
+PAIRS = production.PAIRS | scenarios.PAIRS
+GROUPS = {"production": list(production.PAIRS), "comparison": list(scenarios.PAIRS), "scale": scale.SCENARIOS}
 SCENARIOS = {scenario.__name__: scenario for group in GROUPS.values() for scenario in group}
 # If other processes use more than this share of a core, a trial gets a warning.
 DISTURBED = 0.1
@@ -57,16 +59,18 @@ def raw_file(path):
 
 
 def arguments():
-    listing = "scenarios:\n" + "\n".join(f"  {name:13} {scenario.__doc__}" for name, scenario in SCENARIOS.items())
+    listing = "scenarios:\n" + "\n".join(f"  {name:14} {scenario.__doc__}" for name, scenario in SCENARIOS.items())
     parser = argparse.ArgumentParser(description=__doc__, epilog=listing, formatter_class=argparse.RawDescriptionHelpFormatter)
     commands = parser.add_subparsers(dest="command", required=True)
     run = commands.add_parser("run", help="measure")
     run.add_argument("--kv", type=program, default=str(DIST))
     run.add_argument("--etcd", type=program, help="without it, only kv runs")
-    run.add_argument("--only", type=selection, default="comparison,scale", help="scenarios, or the groups comparison and scale")
+    run.add_argument("--only", type=selection, default="production,comparison,scale", help="scenarios, or the groups production, comparison and scale")
     run.add_argument("--pairs", type=int, help="how often each scenario of the comparison runs on each server")
     run.add_argument("--reuse", type=raw_file, metavar="RAW", help="take etcd's figures from an earlier run, where it has them")
     run.add_argument("--quick", action="store_true", help="use tiny sizes, to test the benchmark itself")
+    run.add_argument("--round-trips", type=int, nargs="+", default=production.ROUND_TRIPS, metavar="MS", help="for distance")
+    run.add_argument("--sync", type=int, default=production.SLOW_SYNC, metavar="MS", help="the time that slow_disk adds to each sync")
     run.add_argument("--scale-keys", type=float, metavar="MILLIONS", help="the size of many_keys (default: up to 100, as time allows)")
     run.add_argument("--scale-gb", type=float, metavar="GB", help="the size of much_data (default: up to 20, as time allows)")
     default = ROOT / time.strftime("target/bench/%Y%m%d-%H%M%S.json")
@@ -101,7 +105,7 @@ class Run:
         reused = [trial for trial in self.reusable if trial["scenario"] == scenario.__name__]
         self.raw["trials"] += reused
         specs = [self.etcd, self.kv] if self.etcd and not reused else [self.kv]
-        for _ in range(self.args.pairs or (1 if self.args.quick else scenarios.PAIRS[scenario])):
+        for _ in range(self.args.pairs or (1 if self.args.quick else PAIRS[scenario])):
             # Idle servers do not disturb each other.
             for group in [specs] if scenario is scenarios.idle else [[it] for it in specs]:
                 self.trials(scenario, *group)

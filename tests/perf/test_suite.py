@@ -51,10 +51,9 @@ class Suite(unittest.TestCase):
         values = [new() for new in data.kubernetes_objects(64).values() for _ in range(2)]
         self.assertEqual(len(set(values)), 128)
 
-    def test_verdicts_follow_the_direction_of_the_measure(self):
-        cost, rate = Row("", "", "s", 0.5, 0.2), Row("", "", "/s", 2, 3)
-        self.assertEqual([cost.verdict(it) for it in (0.2, 0.5, 0.51, None)], ["stretch", "met", "missed", "not measured"])
-        self.assertEqual([rate.verdict(it) for it in (3, 2, 1.99)], ["stretch", "met", "missed"])
+    def test_winner_follows_the_direction_of_the_measure(self):
+        results = Results(raw(trial("puts", "etcd", x=[1]), trial("puts", "kv", x=[2])))
+        self.assertEqual([Row("", "puts.x", unit).etcd_wins(results) for unit in ("s", "/s")], [True, False])
 
     def test_ratio_is_that_of_the_medians_of_the_last_run_of_each_server(self):
         first = raw(trial("puts", "etcd", cpu=[10]), trial("puts", "kv", cpu=[99]))

@@ -1,0 +1,146 @@
+"""Scenarios under the conditions of production: three members, mutual TLS, distance, slow disks, and etcd's Go client."""
+
+import contextlib
+import functools
+import json
+import os
+import re
+import time
+from pathlib import Path
+
+import wire
+from clusters import Cluster
+from process import Failed, Spec, launch, until
+from tools import run
+
+HERE = Path(__file__).resolve().parent
+FILES = HERE.parents[1] / "target/bench/load"
+# In milliseconds.
+ROUND_TRIPS = (2, 10, 30, 50)
+SLOW_SYNC = 5
+
+
+@functools.cache
+def program():
+    """Builds the load generator, and the certificate for all members and clients."""
+    FILES.mkdir(parents=True, exist_ok=True)
+    new = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
+    run(*new, "-subj", "/CN=ca", "-keyout", FILES / "ca.key", "-out", FILES / "ca.crt")
+    extensions = ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]
+    issuer = ["-CA", FILES / "ca.crt", "-CAkey", FILES / "ca.key"]
+    run(*new, *extensions, *issuer, "-subj", "/CN=own", "-keyout", FILES / "own.key", "-out", FILES / "own.crt")
+    run("go", "build", "-C", HERE / "load", "-o", FILES / "load")
+    return str(FILES / "load")
+
+
+@contextlib.contextmanager
+def members(trial, round_trip=0, sync=0, size=3, flags=()):
+    """Yields running members, the leader first. Each also has a port without TLS, on which it is only observed."""
+    delay = ["strace", "-Df", "--seccomp-bpf", "-o/dev/null", "-etrace=fsync,fdatasync", f"-einject=fsync,fdatasync:delay_exit={sync}ms"]
+    spec = Spec(trial.spec.name, delay * (sync > 0) + trial.spec.words, trial.spec.version)
+    cluster, ports = Cluster(spec, trial.directory(), size), []
+    files = [f"cert-file={FILES}/own.crt", f"key-file={FILES}/own.key", f"trusted-ca-file={FILES}/ca.crt", "client-cert-auth"]
+    for member in cluster.members:
+        relayed, peers = member.ports.take(), member.ports.take()
+        ports.append(f"{relayed}:{peers}")
+        member.peer_url = f"https://127.0.0.1:{relayed if round_trip else peers}"
+        member.secure_url = f"https://127.0.0.1:{member.ports.take()}"
+        member.extra = [f"--listen-peer-urls=https://127.0.0.1:{peers}", f"--listen-client-urls={member.url},{member.secure_url}", *flags]
+        member.extra += [prefix + flag for prefix in ("--", "--peer-") for flag in files]
+    # A sleeping connection of the relay keeps one of Go's processors.
+    relay = launch([program(), "relay", str(round_trip * 500), *ports], env=os.environ | {"GOMAXPROCS": "32"})
+    try:
+        with trial.running(cluster):
+            leader = cluster.leader()
+            yield sorted(cluster.members, key=lambda member: member is not leader)
+    finally:
+        relay.kill()
+        relay.wait()
+
+
+def load(targets, *words):
+    return json.loads(run(program(), FILES, ",".join(member.secure_url for member in targets), *words))
+
+
+def measure(trial, name, targets, *words):
+    for figure, value in load(targets, *words).items():
+        trial.record(f"{name}.{figure}", value)
+
+
+def writes(trial, condition, leader, follower):
+    for role, member in (("leader", leader), ("follower", follower)):
+        measure(trial, f"{condition}.{role}.paced", [member], "paced", 500, trial.size(200, 1000))
+        measure(trial, f"{condition}.{role}.small", [member], "puts", 100, trial.size(200, 2000), 1024)
+    for role, member in (("leader", leader), ("follower", follower)):
+        measure(trial, f"{condition}.{role}.large", [member], "puts", 100, trial.size(100, 2000), 65536)
+
+
+def distance(trial):
+    """puts and new watches at round trips of 2 to 50 ms"""
+    for round_trip in trial.args.round_trips:
+        with members(trial, round_trip) as (leader, follower, _):
+            measure(trial, f"{round_trip}.watch", [follower], "watches", 100)
+            writes(trial, round_trip, leader, follower)
+            measure(trial, f"{round_trip}.burst", [follower], "puts", 200, 200, 140_000)
+
+
+def slow_disk(trial):
+    """puts with 5 ms for each sync, at a round trip of 2 ms"""
+    with members(trial, 2, trial.args.sync) as (leader, follower, _):
+        writes(trial, trial.args.sync, leader, follower)
+
+
+def catch_up(trial):
+    """a restarted member gets a snapshot of 131 MB"""
+    for round_trip in (0, 50):
+        with members(trial, round_trip, flags=["--snapshot-count=10", "--snapshot-catchup-entries=10"]) as (leader, follower, _):
+            follower.kill()
+            load([leader], "puts", 200, trial.size(1000, 2000), 65536)
+            trial.wait_for_deferred_work(leader)
+            with trial.timed(f"{round_trip}.time"):
+                follower.launch()
+                deadline = time.monotonic() + 120
+                while revision(follower) < revision(leader) and time.monotonic() < deadline:
+                    time.sleep(0.02)
+            until(lambda: re.search(rb"snapshot_receive_success\{.*\} [1-9]", follower.http("/metrics")))
+
+
+def revision(member):
+    """The revision that a member has applied, or 0 if it does not serve yet."""
+    with contextlib.suppress(OSError, wire.Refused), member.channel() as channel:
+        header = wire.parse(channel.call(wire.MAINTENANCE + "Status", b""))[1][0]
+        return wire.parse(header)[3][0]
+    return 0
+
+
+def one_connection(trial):
+    """puts beside 40 lists of 5 MB on the same connection"""
+    with members(trial, size=1) as alone:
+        measure(trial, "put", alone, "lists", trial.size(500, 4000))
+
+
+def quiet_watch(trial):
+    """a follower catches up across a compaction"""
+    with members(trial) as (leader, follower, _):
+        measure(trial, "watch", [leader, follower], "quiet", follower.pid, trial.size(2, 30))
+
+
+def nodes(trial):
+    """the most nodes of Kubernetes with a p99 under 100 ms, and watchers under a second behind"""
+
+    def holds(count):
+        with members(trial, 2) as cluster, contextlib.suppress(Failed):
+            result = load(cluster, "nodes", count, trial.size(1000, 10_000))
+            print(f"    {count} nodes: {result}", flush=True)
+            return result["p99"] < 0.1 and result["lag"] < 1 and not result["failed"]
+        return False
+
+    low, high = 1000, 256_000
+    while high > low * trial.size(20, 1.2):
+        middle = int(round((low * high) ** 0.5, -2))
+        low, high = (middle, high) if holds(middle) else (low, middle)
+    trial.record("count", low if low > 1000 or holds(low) else 0)
+
+
+# Each scenario, and how often it runs on each server.
+PAIRS = {distance: 3, slow_disk: 3, catch_up: 3, one_connection: 3, quiet_watch: 1, nodes: 3}
