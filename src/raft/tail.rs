@@ -42,7 +42,9 @@ impl Tail {
 
     /// Returns up to `limit` unread changes, without waiting.
     pub fn read(&mut self, limit: usize) -> Result<Vec<Arc<Change>>, Behind> {
-        self.state.recent_changes.read(&mut self.revision, limit)
+        let changes = self.state.recent_changes.read(&mut self.revision, limit);
+        self.state.recent_changes.keep_after(self.revision);
+        changes
     }
 
     /// Skips all unread changes, and returns the newest revision.

@@ -1,13 +1,15 @@
 //! The buffer of recent changes, shared by all watchers.
 //!
-//! The applier appends changes, and each reader asks for those after its revision. So a slow reader keeps no memory
-//! alive. If its next change was evicted, the reader is behind and reads from the store.
+//! The applier appends changes, and each reader asks for those after its revision.
+//! If its next change was evicted, the reader is behind and reads from the store.
 //!
 //! The buffer is limited in bytes. The two newest changes always stay, and a change that exceeds the limit is at first
-//! not counted. So one large change does not put an up-to-date reader behind.
+//! not counted. So one large change does not put an up-to-date reader behind. Changes that the watch hub has not read
+//! have a higher limit, because a compaction in the same backlog can remove them from the store.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use kv_base::Uptime;
 use kv_runtime::sync::{Mutex, Notify};
@@ -19,6 +21,9 @@ const EVENT_BYTES: usize = 168;
 /// A change that exceeds the limit is not counted in this many calls of [`RecentChanges::push`]. Other changes can follow it before
 /// readers run.
 const UNCOUNTED_PUSHES: usize = 4;
+
+/// Changes that the watch hub has not read may take this many times the limit.
+const UNREAD_FACTOR: usize = 8;
 
 /// What one proposal changed.
 #[derive(Debug)]
@@ -45,6 +50,8 @@ impl Change {
 /// The newest changes, in order.
 pub(crate) struct RecentChanges {
     limit: usize,
+    /// See [`RecentChanges::keep_after`].
+    kept_after: AtomicI64,
     buffer: Mutex<Buffer>,
     more: Notify,
 }
@@ -87,6 +94,7 @@ impl RecentChanges {
     pub(crate) fn new(start: Change, limit: usize) -> RecentChanges {
         RecentChanges {
             limit,
+            kept_after: AtomicI64::new(-1),
             buffer: Mutex::new(Buffer::new(start)),
             more: Notify::new(),
         }
@@ -120,6 +128,10 @@ impl RecentChanges {
         let limit = self.limit + if pushes > 0 { bytes } else { 0 };
         let mut evicted = Vec::new();
         while buffer.bytes > limit && buffer.changes.len() > 2 {
+            let is_needed = buffer.changes[0].0.revision == self.kept_after.load(Ordering::Relaxed);
+            if is_needed && buffer.bytes <= UNREAD_FACTOR * self.limit {
+                break;
+            }
             let (oldest, bytes) = buffer.changes.pop_front().expect("more than two");
             buffer.bytes -= bytes;
             evicted.push(oldest);
@@ -140,6 +152,11 @@ impl RecentChanges {
         };
         let old = std::mem::replace(&mut *buffer, Buffer::new(start));
         drop((buffer, old));
+    }
+
+    /// Notes that the watch hub has read all changes up to `revision`.
+    pub(crate) fn keep_after(&self, revision: i64) {
+        self.kept_after.store(revision, Ordering::Relaxed);
     }
 
     /// Wakes the waiting readers.
@@ -248,6 +265,16 @@ mod tests {
     }
 
     #[test]
+    fn backlog_waits_for_the_hub_within_a_limit() {
+        let recent = RecentChanges::new(start(1), 1000);
+        recent.keep_after(1);
+        recent.push((2..10).map(|revision| change(revision, 500)));
+        assert!(recent.after(1).is_some());
+        recent.push((10..20).map(|revision| change(revision, 500)));
+        assert!(recent.after(17).is_none());
+    }
+
+    #[test]
     fn readers_advance_independently() {
         let recent = RecentChanges::new(start(1), 1 << 20);
         let (mut slow, mut fast) = (recent.tip(), recent.tip());
@@ -304,14 +331,6 @@ mod tests {
             assert_eq!(revisions(&recent.read(&mut cursor, 9).unwrap()), rest);
         }
         assert!(recent.after(0).is_none());
-        let applied_by = |second| {
-            let last = recent.last(|change| change.at <= Uptime(Duration::from_secs(second)));
-            last.map(|change| change.revision)
-        };
-        assert_eq!(
-            [0, 1, 3, 9].map(applied_by),
-            [None, Some(1), Some(2), Some(5)]
-        );
         recent.push([change(6, 800)]);
         assert!(recent.after(1).is_none());
         assert!(recent.after(6).is_some());

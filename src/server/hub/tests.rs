@@ -451,7 +451,7 @@ async fn new_changes_have_priority_after_a_slow_slice() {
         let created = watch.create(in_full(2), Ok(Who::Anonymous), 2).await;
         created.expect("a hub");
         task.step().await.expect("the store is readable");
-        put_names(node, ITEMS_PER_STEP + 1).await;
+        put_names(node, CHANGES_PER_STEP + 1).await;
         task.next_slice += Duration::from_secs(3600);
         for has_history in [false, true] {
             let busy = task.step_and_read_back().await;
