@@ -50,7 +50,7 @@ pub use start::imported::Imported;
 pub use start::initial::{Initial, InitialCluster, InitialState};
 pub use start::pair::check_pair;
 pub use start::restore::Restore;
-pub use start::stopped::{Stopped, apply_entry, has_transaction};
+pub use start::stopped::{Stopped, apply_entry, depends_on_keys};
 pub use state::hashes::diverged_members;
 pub use state::recent_changes::Change;
 pub use tail::{Slice, Tail};

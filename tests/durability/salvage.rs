@@ -107,6 +107,18 @@ fn damaged_end_of_the_log_is_reported() {
 }
 
 #[test]
+#[ignore = "full set: slow"]
+fn write_that_depends_on_a_lost_record_gets_no_other_result() {
+    let mut member = member("true");
+    member.servers[0].restart();
+    member.check(&[("kv put colour --ignore-value", 0, "OK")]);
+    member.servers[0].kill();
+    overwrite(&member, "segment", "colour");
+    assert_report(&mut member, &["Lost: "]);
+    assert_eq!(member.sh("kv get colour --min-mod-rev=5").1, "");
+}
+
+#[test]
 fn wrong_arguments_change_nothing() {
     let mut member = Fixture::new(1);
     member.check(&[

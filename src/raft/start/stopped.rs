@@ -111,15 +111,22 @@ impl Stopped {
     }
 }
 
-/// Returns true if a log entry has a transaction, or cannot be decoded.
-pub fn has_transaction(record: &wal::Entry) -> bool {
+/// Returns true if the effect of a log entry depends on the stored keys, or if it cannot be decoded.
+pub fn depends_on_keys(record: &wal::Entry) -> bool {
     entry::decode(record).map_or(true, |entry| {
         let mut proposals = entry
             .payload
             .batch
             .iter()
             .flat_map(|batch| batch.proposals());
-        proposals.any(|proposal| matches!(command::of(proposal), Some(Command::Txn(_))))
+        proposals.any(|proposal| match command::of(proposal) {
+            Some(Command::Put(put)) => put.ignore_value || put.ignore_lease,
+            Some(Command::Txn(_) | Command::DeleteRange(_) | Command::Follow(_)) => true,
+            other => matches!(
+                other,
+                Some(Command::LeaseRevoke(_) | Command::LeaseExpire(_))
+            ),
+        })
     })
 }
 

@@ -96,7 +96,12 @@ fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<String> {
         (losses.journal, losses.history) = (true, losses.last.main);
         entries.clear();
     }
-    losses.end_gap(losses.last.main + losses.gap);
+    losses.log = !is_log_whole || losses.journal;
+    if losses.gap > 0 {
+        // Only an upper bound of the last revision is known, so the log cannot continue it.
+        losses.end_gap(losses.last.main.max(flushed.store.compacted()) + losses.gap);
+        losses.log |= !std::mem::take(&mut entries).is_empty();
+    }
     if losses.history > flushed.store.compacted().max(0) {
         let mut batch = Batch::default();
         compact::begin_at(&mut batch, losses.history);
@@ -104,10 +109,9 @@ fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<String> {
     }
 
     let mut machine = Machine::restore(&tables, &Default::default())?;
-    losses.log = !is_log_whole || losses.journal;
     for entry in &entries {
-        // Without all keys, a comparison could have another result than it had.
-        if losses.has_keys() && kv_raft::has_transaction(entry) {
+        // Without all records, the entry could have another result than it had.
+        if losses.history > 0 && kv_raft::depends_on_keys(entry) {
             losses.log = true;
             break;
         }
@@ -198,10 +202,6 @@ impl Losses {
             self.revisions.push((self.last.main.max(2), last));
             self.history = last;
         }
-    }
-
-    fn has_keys(&self) -> bool {
-        !self.keys.is_empty() || !self.revisions.is_empty()
     }
 
     fn report(&self, machine: &Machine, file: &str) -> String {
