@@ -90,6 +90,10 @@ impl History {
         mut budget: Budget,
         value: fn(&Segment, &Bytes, &Entry) -> Result<Bytes>,
     ) -> Result<Vec<Pair>> {
+        // A start after a checkpoint must not read the newest block, which may be damaged.
+        if from > &self.newest[..] {
+            return Ok(Vec::new());
+        }
         let is_after = |key: &Key| to.is_some_and(|to| &key[..] >= to);
         // The keys share one allocation.
         let (mut keys, mut values) = (Vec::new(), Vec::new());

@@ -147,9 +147,9 @@ impl Segment {
         if is_whole && has_all && entries.iter().all(fits) {
             return Ok((bytes.into(), entries));
         }
-        let (count, revision) = (entries.len(), first.as_slice().get_u64());
+        let revision = first.as_slice().get_u64();
         let reason = format!(
-            "the block with {count} records from revision {revision} on does not match its checksum"
+            "the block with the records from revision {revision} on does not match its checksum"
         );
         Err(damaged(&self.path, reason))
     }
