@@ -81,6 +81,13 @@ pub(super) struct Manifest {
     pub(super) key_id: Option<String>,
 }
 
+/// Returns the manifest of the chain `id`, and its checksum.
+pub(super) async fn read_manifest(bucket: &Bucket, id: &str) -> Result<(Manifest, String)> {
+    let path = format!("{id}/{MANIFEST}");
+    let bytes = bucket.get(&path).await?;
+    Ok((from_json(&path, &bytes)?, codec::checksum(&path, &bytes)))
+}
+
 /// Returns the name under which a base is encrypted. The key thereby authenticates the manifest too.
 pub(super) fn base_label(id: &str, cluster_id: u64, history: History, base: Moment) -> String {
     let Moment { revision, time_ms } = base;
@@ -119,13 +126,11 @@ pub(super) struct Chain {
 
 impl Chain {
     pub(super) async fn read(bucket: &Bucket, id: &str, objects: &[Object]) -> Result<Chain> {
-        let path = format!("{id}/{MANIFEST}");
-        let bytes = bucket.get(&path).await?;
-        let manifest: Manifest = from_json(&path, &bytes)?;
+        let (manifest, checksum) = read_manifest(bucket, id).await?;
         let base = objects.iter().find(|object| object.name == BASE);
         let mut chain = Chain {
             id: id.into(),
-            checksum: codec::checksum(&path, &bytes),
+            checksum,
             base_bytes: base
                 .ok_or_else(|| Error::missing(&format!("{id}/{BASE}")))?
                 .bytes,

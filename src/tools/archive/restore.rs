@@ -9,12 +9,15 @@ use kv_client::history::{self, Point};
 
 use super::catalog::{Catalog, Chain, History, Moment, start_of};
 use super::replay::Replayer;
-use super::{Archive, Error, Location, Result, age, status};
-
-/// A restore skips this many revisions after the archived ones, as etcd's guide recommends, and more for each millisecond.
-const REVISION_MARGIN: i64 = 1_000_000_000;
-const REVISIONS_PER_MS: i64 = 100;
+use super::{Archive, Error, Location, Result, now_ms, status};
 use crate::etcdutl::scratch::Scratch;
+
+/// A restore skips this many revisions after the archived ones, as etcd's guide recommends.
+const REVISION_MARGIN: i64 = 1_000_000_000;
+
+/// It counts at least this many revisions for each millisecond since the start of 2026.
+const REVISIONS_PER_MS: i64 = 100;
+const EPOCH_MS: i64 = 1_767_225_600_000;
 
 /// Write a snapshot of the latest or of an earlier moment
 ///
@@ -124,13 +127,10 @@ pub(super) async fn restore(
 /// earlier restore may never have been archived.
 fn unused_revision(catalog: &Catalog) -> i64 {
     let highest = catalog.chains.iter().map(|chain| chain.newest).max();
-    let since = catalog
-        .chains
-        .last()
-        .map(|chain| age(chain.manifest.base.time_ms));
-    highest.unwrap_or(0)
+    highest
+        .unwrap_or(0)
+        .max(REVISIONS_PER_MS * (now_ms() - EPOCH_MS))
         + REVISION_MARGIN
-        + REVISIONS_PER_MS * since.unwrap_or_default().as_millis() as i64
 }
 
 /// Returns the chain with the shortest way to the requested point, and that point.

@@ -102,6 +102,7 @@ impl Run {
             metrics,
             right_to_begin: Semaphore::new(1),
             current: RefCell::default(),
+            is_urgent: Cell::new(false),
             has_untested: Notify::new(),
             reported: RefCell::default(),
             stop: CancellationToken::new(),
@@ -139,6 +140,8 @@ struct Archiver {
     right_to_begin: Semaphore,
     /// The ID of the newest chain that has a base, and the token that ends it.
     current: RefCell<Option<(String, CancellationToken)>>,
+    /// Whether the next snapshot may follow the last one without a pause.
+    is_urgent: Cell<bool>,
     has_untested: Notify,
     /// The last error that was printed. It is not repeated.
     reported: RefCell<String>,
@@ -169,13 +172,25 @@ impl Archiver {
     async fn check_setup(&self) -> Result<()> {
         let catalog = Catalog::read(&self.archive.bucket).await?;
         // With a wrong key, the retention would delete the chains of the right one.
-        if let Some(chain) = catalog
-            .chains
-            .last()
-            .filter(|chain| chain.manifest.key_id.is_some())
+        if let Some(chain) = catalog.chains.last()
+            && let Err(error) = self.archive.key(chain)
         {
-            let refused = |error| Error::Failed(format!("{error}, or choose a new archive"));
-            self.archive.key(chain).map_err(refused)?;
+            if chain.manifest.key_id.is_some() {
+                return Err(Error::Failed(format!("{error}, or choose a new archive")));
+            }
+            // The archive gets its first key, so this chain cannot be continued.
+            self.is_urgent.set(true);
+        }
+        if catalog.chains.is_empty()
+            && self.archive.keys.newest().is_none()
+            && let Some((id, _)) = catalog.broken.last()
+            && !catalog::read_manifest(&self.archive.bucket, id)
+                .await
+                .is_ok_and(|(manifest, _)| manifest.key_id.is_none())
+        {
+            return Err(Error::Failed(format!(
+                "the damaged chain {id} may be encrypted; pass --key-file, or choose a new archive"
+            )));
         }
         let side = feed::connect(&self.config).await?;
         // Like a snapshot, this call needs the role root.
@@ -293,10 +308,11 @@ impl Archiver {
     async fn begin(&self) -> Result<(Plan, Feed)> {
         let (bucket, base_pause) = (&self.archive.bucket, self.options.base_pause);
         let mut catalog = Catalog::read(bucket).await?;
+        let is_urgent = self.is_urgent.take();
         let pause = catalog
             .started_ms
             .map(|time_ms| base_pause.saturating_sub(age(time_ms)));
-        if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
+        if let Some(pause) = pause.filter(|pause| !pause.is_zero() && !is_urgent) {
             kv_cli::remark(format_args!(
                 "The last snapshot is recent, so the next chain begins in {} s.",
                 pause.as_secs()
@@ -509,6 +525,7 @@ impl Archiver {
             }
             match writer.check(&self.archive.bucket).await {
                 Err(Error::Damaged(reason)) => {
+                    self.is_urgent.set(true);
                     return Err(Error::Damaged(format!(
                         "the store has lost data, so a new chain begins: {reason}"
                     )));

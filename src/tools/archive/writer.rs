@@ -100,6 +100,7 @@ impl Base {
             key: self.plan.key.clone(),
             previous: codec::checksum(&path, &manifest),
             end: self.manifest.base,
+            segments: 0,
         })
     }
 }
@@ -108,6 +109,8 @@ impl Base {
 pub(super) struct Writer {
     pub(super) id: String,
     pub(super) end: Moment,
+    /// The store must have at least this many segments.
+    segments: usize,
     key: Option<Key>,
     /// The checksum of the last object.
     previous: String,
@@ -133,6 +136,7 @@ impl Writer {
             Writer {
                 id,
                 end,
+                segments: chain.segments.len(),
                 key,
                 previous,
             },
@@ -143,7 +147,7 @@ impl Writer {
     /// Fails with [`Error::Damaged`] if the store lacks an object that this chain needs.
     pub(super) async fn check(&self, bucket: &Bucket) -> Result<()> {
         let stored = Chain::read(bucket, &self.id, &bucket.list(&self.id).await?).await?;
-        if stored.end.revision < self.end.revision {
+        if stored.end.revision < self.end.revision || stored.segments.len() < self.segments {
             return Err(Error::missing(&format!("a segment of {}", self.id)));
         }
         Ok(())
@@ -169,6 +173,7 @@ impl Writer {
         let (object, checksum) =
             blocking(move || segment::seal(key.as_ref(), &path, &message)).await?;
         (self.previous, self.end) = (checksum, self.end.extend(name.end));
+        self.segments += 1;
         Ok((name.path(&self.id), object))
     }
 }
