@@ -192,9 +192,9 @@ mod tests {
                 bytes.extend(frame(
                     HEADERS,
                     PADDED | PRIORITY,
-                    &[&[2; 6], &block[..3], &[0; 2]].concat(),
+                    &[&[2; 6], &block[..1], &[0; 2]].concat(),
                 ));
-                bytes.extend(frame(CONTINUATION, END_HEADERS, &block[3..]));
+                bytes.extend(frame(CONTINUATION, END_HEADERS, &block[1..]));
             } else {
                 bytes.extend(frame(HEADERS, END_HEADERS, &block));
             }

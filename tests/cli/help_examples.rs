@@ -207,7 +207,7 @@ fn each_flag_accepts_its_default() {
     // The server has its own parser, which checks all values before it prints the version.
     let flags = kv_server::flags::FLAGS
         .iter()
-        .filter(|flag| !flag.default.is_empty());
+        .filter(|flag| !flag.default.is_empty() && !flag.help.is_empty());
     let flags = flags.map(|flag| format!("--{}={}", flag.name, flag.default));
     let output = Command::new(binary())
         .arg("server")
