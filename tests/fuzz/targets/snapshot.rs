@@ -1,0 +1,12 @@
+#![no_main]
+
+use kv_base::tables::Memory;
+use kv_fuzz::{SNAPSHOT, changed, read_all, records};
+
+kv_fuzz::target!(read);
+
+fn read(input: &[u8]) -> Option<()> {
+    let tables = Memory::new();
+    tables.commit(&records(&changed(&SNAPSHOT, input)).ok()?);
+    read_all(&tables)
+}
