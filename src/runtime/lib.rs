@@ -10,6 +10,7 @@
 pub mod blocking;
 pub mod clock;
 pub mod process_memory;
+pub mod resource_usage;
 pub mod signals;
 pub mod supervisor;
 pub mod sync;

@@ -6,13 +6,13 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use kv_api::etcdserverpb::AlarmType;
 use kv_base::metrics;
 use kv_net::flow::{Account, Workers};
+use kv_runtime::resource_usage;
 use parking_lot::Mutex;
 use serde_json::json;
 
 use super::super::body::Body;
 use super::super::member::Member;
 use super::{EXPOSITION, Http, answer};
-use crate::tasks::resource_usage;
 
 /// Renders the metrics. It takes milliseconds.
 fn scrape(member: Option<&Member>, is_zipped: bool) -> Vec<u8> {

@@ -28,7 +28,7 @@ use kv_runtime::blocking::blocking;
 use kv_runtime::signals::{ShutdownCause, Signals};
 use kv_runtime::telemetry::raw;
 use kv_runtime::threads::Threads;
-use kv_runtime::{task, telemetry};
+use kv_runtime::{resource_usage, task, telemetry};
 use kv_state::machine;
 use kv_storage::disk;
 use kv_storage::disk::RealDisk;
@@ -48,7 +48,6 @@ use crate::startup::listener::StartupListener;
 use crate::startup::peer_dialer::PeerDialer;
 use crate::startup::peer_port::Network;
 use crate::startup::running::{Running, Security};
-use crate::tasks::resource_usage;
 use crate::v2_proxy;
 
 /// How often startup tries again to lock a data directory that another process has locked.

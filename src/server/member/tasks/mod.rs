@@ -7,5 +7,4 @@ pub(crate) mod leases;
 pub(crate) mod monitor;
 pub(crate) mod quorum;
 pub(crate) mod quota;
-pub(crate) mod resource_usage;
 pub(crate) mod version;

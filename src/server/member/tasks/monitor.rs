@@ -11,7 +11,7 @@ use kv_base::{Uptime, metrics, text};
 use kv_net::flow;
 use kv_raft::Node;
 use kv_runtime::blocking::blocking;
-use kv_runtime::process_memory;
+use kv_runtime::{process_memory, resource_usage};
 use kv_state::machine::Command;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -20,7 +20,6 @@ use super::version;
 use crate::config::Config;
 use crate::hub::KEPT_TIME;
 use crate::member::Member;
-use crate::tasks::resource_usage;
 
 /// How often open files are counted, as in etcd.
 const FILES_INTERVAL: Duration = Duration::from_secs(600);

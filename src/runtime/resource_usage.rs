@@ -8,19 +8,19 @@ use rustix::process::{Resource, getrlimit};
 
 /// Turns off transparent huge pages. A huge page becomes resident as soon as any part of it is used, and zeroing the
 /// unused parts took a sixth of the time of a put.
-pub(crate) fn use_small_pages() {
+pub fn use_small_pages() {
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
         tracing::debug!(error = %error, "cannot turn off transparent huge pages; this process may use more memory");
     }
 }
 
 /// Returns the number of open files and their limit.
-pub(crate) fn files() -> (u64, u64) {
+pub fn files() -> (u64, u64) {
     let open = fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64);
     (open, file_limit())
 }
 
-pub(crate) fn file_limit() -> u64 {
+pub fn file_limit() -> u64 {
     limit_of(Resource::Nofile)
 }
 
@@ -30,7 +30,7 @@ fn limit_of(resource: Resource) -> u64 {
 }
 
 /// Updates the process gauges.
-pub(crate) fn measure() {
+pub fn measure() {
     let (open, limit) = files();
     let limit = i64::try_from(limit).unwrap_or(i64::MAX);
     for gauge in [&metrics::PROCESS_OPEN_FDS, &metrics::FD_USED] {
@@ -44,7 +44,7 @@ pub(crate) fn measure() {
 }
 
 /// Updates the gauges of memory, CPU time and threads. Does not count the open files, which can be slow.
-pub(crate) fn measure_usage() {
+pub fn measure_usage() {
     if let Some(stat) = Stat::read() {
         metrics::PROCESS_CPU.set(stat.cpu_seconds);
         metrics::PROCESS_VIRTUAL.set(stat.virtual_bytes);
