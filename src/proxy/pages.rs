@@ -11,6 +11,7 @@ use kv_base::metrics;
 use kv_client::{Client, Config};
 use kv_net::RequestBody;
 use kv_net::rpc::body::answer;
+use kv_runtime::resource_usage;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
@@ -59,7 +60,10 @@ impl Pages {
         }
         match head.uri.path() {
             "/metrics" => self.metrics().await,
-            "/proxy/metrics" => answer(StatusCode::OK, EXPOSITION, metrics::proxy_text()),
+            "/proxy/metrics" => {
+                resource_usage::measure();
+                answer(StatusCode::OK, EXPOSITION, metrics::proxy_text())
+            }
             "/health" => health(check(&self.client).await),
             "/proxy/health" => health(self.check_itself().await),
             _ => answer(StatusCode::NOT_FOUND, TEXT, "404 page not found\n"),

@@ -382,6 +382,10 @@ async fn serves_health_and_metrics_of_cluster_and_proxy() {
         let own = page(address, "/proxy/metrics").await;
         assert!(own.contains("\netcd_grpc_proxy_watchers_coalescing_total 0\n"));
         assert!(!own.contains("etcd_server_"));
+        let own = kv_client::Metrics::parse(&own);
+        for name in ["process_resident_memory_bytes", "process_open_fds"] {
+            assert!(own.get(name) > Some(0.0), "{name}");
+        }
     }
     // The metrics address serves no API calls.
     assert_eq!(read_in_json(&address).await.status(), 405);
