@@ -5,13 +5,13 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use kv_api::KeyRange;
 use kv_api::error::ApiError;
-#[cfg(test)]
-use kv_api::error::Error;
 use kv_api::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
 };
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
+#[cfg(any(test, feature = "testing"))]
+use kv_api::{error::Error, etcdserverpb::RangeResponse};
 use kv_base::tables::{Batch, Table, View};
 use kv_base::{Fault, metrics, tables};
 
@@ -461,6 +461,14 @@ impl Store {
     fn lookup(&self, key: &[u8], version: Version, handle: Handle) -> Lookup {
         let cached = self.cached(key, version, handle);
         cached.map_or(Lookup::Stored(version.modified), Lookup::Cached)
+    }
+
+    /// Runs a Range in a single call.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn range(&self, view: &dyn View, request: &RangeRequest) -> Result<RangeResponse, Error> {
+        let mut scan = RangeScan::start(self, request)?;
+        while scan.step(self)? {}
+        Ok(scan.finish(view)?.into_response())
     }
 
     /// The state of `key` at `revision`. `None` if the key did not exist, or the revision is compacted or in the

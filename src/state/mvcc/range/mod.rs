@@ -499,15 +499,5 @@ impl Found {
     }
 }
 
-#[cfg(any(test, feature = "testing"))]
-impl Store {
-    /// Runs a Range in a single call.
-    pub fn range(&self, view: &dyn View, request: &RangeRequest) -> Result<RangeResponse, Error> {
-        let mut scan = RangeScan::start(self, request)?;
-        while scan.step(self)? {}
-        Ok(scan.finish(view)?.into_response())
-    }
-}
-
 #[cfg(test)]
 pub(super) mod tests;
