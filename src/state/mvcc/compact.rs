@@ -8,6 +8,10 @@
 //! A restart from a checkpoint of the index reads only the records after it, and needs all of them: only a tombstone
 //! shows that its key was deleted. So a compaction beyond the last checkpoint waits for a newer one. A restart without a
 //! checkpoint reads all records, so a tombstone is never deleted before the versions that it deletes.
+//!
+//! Invariants:
+//! - Each compaction continues where the previous one ends.
+//! - A compaction frees no version after its revision, and none that is live at its revision.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};

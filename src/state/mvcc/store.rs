@@ -1,4 +1,11 @@
 //! The store: puts, deletions, and reads of past events.
+//!
+//! Invariants:
+//! - Transactions do not overlap. One that changes a key advances the revision by one.
+//! - Each change adds one version to the index, one record to the batch, and one event. All have the same revision.
+//! - A new record is above the last compaction, and events are in revision order.
+//! - A cache handle is used only with the store that issued it.
+//! - A read of past events returns whole revisions without a gap. A missing revision is reported as damage.
 
 use std::sync::Arc;
 

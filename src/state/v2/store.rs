@@ -2,6 +2,12 @@
 //!
 //! An operation runs all its checks before it changes anything. Each write takes the next index and adds one event to
 //! the history. Watchers are notified before the writing client gets its response.
+//!
+//! Invariants:
+//! - A rejected write changes nothing, and takes no index.
+//! - The root always exists. The parent of every other node exists, and is a directory.
+//! - Each node with a TTL has exactly one deadline, and each deadline belongs to such a node.
+//! - Each change of a node or of the history is also in the batch.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

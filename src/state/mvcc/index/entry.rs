@@ -1,4 +1,8 @@
 //! The versions of one key: the newest one, and older ones that are not yet compacted.
+//!
+//! Invariants:
+//! - An entry has at least one version, and its versions are in strictly ascending revision order.
+//! - The cache handle belongs to the newest version.
 
 use super::blocks::Blocks;
 use super::node::touch;

@@ -3,6 +3,10 @@
 //! The keys' common prefix is stored once. The first four bytes of each suffix are in a separate array, which is
 //! searched first. Only ties compare the full suffixes, which share one heap. The heap is rebuilt whenever keys are
 //! removed, so it has no holes.
+//!
+//! Invariants:
+//! - The keys are in strictly ascending order, and all start with the common prefix.
+//! - A key's live bit is set if and only if its newest version is not a tombstone.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

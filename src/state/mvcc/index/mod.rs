@@ -7,6 +7,10 @@
 //!
 //! A deleted key stays as a tombstone until it is compacted. The index does not store values. It only keeps an opaque
 //! [`Handle`] for the value cache.
+//!
+//! Invariants:
+//! - The versions of a key are added in revision order.
+//! - At each uncompacted revision, the count of a range equals the number of keys that a walk visits.
 
 mod blocks;
 mod build;
