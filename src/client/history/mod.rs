@@ -15,8 +15,10 @@ pub use kv_api::kvpb::Origin;
 pub use log::{Action, Change, Feed, Filter, Revision, Version, log, versions};
 pub use origin::{Point, author, has_origins, now, origins, revision_at};
 pub(crate) use read::Bounds;
-pub use read::{Keys, Pages, bounds, read};
+pub use read::{Pages, bounds, read};
 pub use undo::{Effect, Plan, Step, Target, Undo, plan};
+
+pub use crate::Keys;
 
 pub type Result<T> = std::result::Result<T, Error>;
 

@@ -9,7 +9,7 @@ use prost::Message;
 use tonic::Code;
 
 use super::{Error, Result};
-use crate::{Client, Kv, prefix_end};
+use crate::{Client, Keys, Kv, prefix_end};
 
 /// Target size of one page of a range read. For each page, etcd counts all remaining keys, so small pages are slow.
 const PAGE_BYTES: usize = 2 << 20;
@@ -19,41 +19,6 @@ const PAGE_BYTES: usize = 2 << 20;
 const FIRST_PAGE_KEYS: usize = 2;
 const PAGE_GROWTH: usize = 8;
 const MAX_PAGE_KEYS: usize = 8192;
-
-/// A key or a range of keys, in the form of etcd's requests.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Keys {
-    pub key: Vec<u8>,
-    pub end: Vec<u8>,
-}
-
-impl Keys {
-    pub fn one(key: &[u8]) -> Keys {
-        Keys {
-            key: key.to_vec(),
-            end: Vec::new(),
-        }
-    }
-
-    /// An empty prefix selects all keys.
-    pub fn prefix(prefix: &[u8]) -> Keys {
-        let (key, end) = match prefix {
-            [] => (vec![0], vec![0]),
-            _ => (prefix.to_vec(), prefix_end(prefix)),
-        };
-        Keys { key, end }
-    }
-
-    /// Returns a request for these keys at `revision`.
-    pub fn at(&self, revision: i64) -> RangeRequest {
-        RangeRequest {
-            key: self.key.clone(),
-            range_end: self.end.clone(),
-            revision,
-            ..Default::default()
-        }
-    }
-}
 
 /// The oldest and the newest revision that can be read. A watch can deliver the events of every revision after the
 /// oldest one.
