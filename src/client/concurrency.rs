@@ -14,8 +14,7 @@ use kv_api::etcdserverpb::response_op::Response;
 use kv_api::etcdserverpb::watch_create_request::FilterType;
 use kv_api::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
-    RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
-    WatchResponse,
+    RangeResponse, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse,
 };
 use kv_api::mvccpb::event::EventType;
 use kv_api::mvccpb::{Event, KeyValue};
@@ -157,21 +156,13 @@ impl<C: Calls> QueueEntry<C> {
     ) -> std::result::Result<(QueueEntry<C>, QueueState), C::Error> {
         let prefix = prefix(name);
         let key = key(name, lease);
-        let put = PutRequest {
-            key: key.clone(),
-            value: value.to_vec(),
-            lease,
-            ..Default::default()
-        };
-        let get = RangeRequest {
-            key: key.clone(),
-            ..Default::default()
-        };
-        let first = || op(Request::RequestRange(oldest(&prefix)));
+        let put = PutRequest::new(key.clone(), value).with_lease(lease);
+        let get = RangeRequest::one(key.clone());
+        let first = || Request::RequestRange(oldest(&prefix)).into();
         let request = TxnRequest {
             compare: vec![compare(&key, TargetUnion::CreateRevision(0))],
-            success: vec![op(Request::RequestPut(put)), first()],
-            failure: vec![op(Request::RequestRange(get)), first()],
+            success: vec![Request::RequestPut(put).into(), first()],
+            failure: vec![Request::RequestRange(get).into(), first()],
         };
         let response = calls.txn(request).await?;
         let mut found = response.responses.into_iter().map(|op| match op.response {
@@ -207,10 +198,7 @@ impl<C: Calls> QueueEntry<C> {
     pub async fn wait_until_first(&mut self) -> std::result::Result<RangeResponse, C::Error> {
         loop {
             self.wait_for_older_keys().await?;
-            let own = RangeRequest {
-                key: self.key.clone(),
-                ..Default::default()
-            };
+            let own = RangeRequest::one(self.key.clone());
             let own = self.calls.range(own).await?;
             match own.kvs.first() {
                 // Another call with the same lease deleted and recreated this waiter's key. The key is now later in the
@@ -396,24 +384,14 @@ fn oldest(prefix: &[u8]) -> RangeRequest {
 
 /// Builds a transaction that puts a key if the key matches `target`.
 pub fn put_if(put: PutRequest, target: TargetUnion) -> TxnRequest {
-    TxnRequest {
-        compare: vec![compare(&put.key, target)],
-        success: vec![op(Request::RequestPut(put))],
-        ..Default::default()
-    }
+    let condition = compare(&put.key, target);
+    TxnRequest::of([Request::RequestPut(put)]).only_if([condition])
 }
 
 /// Builds a transaction that deletes a key if the key matches `target`.
 pub fn delete_if(key: &[u8], target: TargetUnion) -> TxnRequest {
-    let delete = DeleteRangeRequest {
-        key: key.to_vec(),
-        ..Default::default()
-    };
-    TxnRequest {
-        compare: vec![compare(key, target)],
-        success: vec![op(Request::RequestDeleteRange(delete))],
-        ..Default::default()
-    }
+    let delete = DeleteRangeRequest::one(key);
+    TxnRequest::of([Request::RequestDeleteRange(delete)]).only_if([compare(key, target)])
 }
 
 /// Builds a comparison that is true if the key matches `target`.
@@ -430,12 +408,6 @@ pub fn compare(key: &[u8], target: TargetUnion) -> Compare {
         target: kind.into(),
         target_union: Some(target),
         ..Default::default()
-    }
-}
-
-fn op(request: Request) -> RequestOp {
-    RequestOp {
-        request: Some(request),
     }
 }
 

@@ -120,10 +120,7 @@ fn is_below(path: &str, page: &str) -> bool {
 
 /// Checks the cluster's health by reading a key. A permission error also counts as healthy.
 async fn check(client: &Client) -> Result<(), String> {
-    let request = RangeRequest {
-        key: b"a".to_vec(),
-        ..RangeRequest::default()
-    };
+    let request = RangeRequest::one("a");
     let client = client.with_timeout(Some(READ_TIMEOUT));
     match client.kv().range(request).await {
         Err(error) if !is_not_allowed(&error) => Err(health_error(error)),

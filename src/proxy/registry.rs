@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use kv_api::etcdserverpb::{
-    LeaseGrantRequest, Member, MemberListResponse, PutRequest, RangeRequest,
+    DeleteRangeRequest, LeaseGrantRequest, Member, MemberListResponse, PutRequest, RangeRequest,
 };
 use kv_client::{Client, prefix_end};
 use serde_json::{Value, json};
@@ -44,6 +44,11 @@ impl Registry {
         !self.address.is_empty()
     }
 
+    /// The key of this proxy's registration.
+    fn key(&self) -> String {
+        format!("{}/{}", self.prefix, self.address)
+    }
+
     /// Keeps this proxy registered if a prefix is configured. Never returns.
     pub(crate) async fn run(&self) {
         if self.prefix.is_empty() {
@@ -67,12 +72,7 @@ impl Registry {
         let id = lease.grant(grant).await?.id;
         let metadata = json!({ "name": self.name }).to_string();
         let value = json!({"Op": 0, "Addr": self.address, "Metadata": metadata});
-        let request = PutRequest {
-            key: format!("{}/{}", self.prefix, self.address).into(),
-            value: value.to_string().into(),
-            lease: id,
-            ..PutRequest::default()
-        };
+        let request = PutRequest::new(self.key(), value.to_string()).with_lease(id);
         self.client.kv().put(request).await?;
         info!(address = self.address, "registered the proxy");
         let mut renewals = lease.keep_alive(id);
@@ -89,10 +89,7 @@ impl Registry {
         if self.prefix.is_empty() {
             return;
         }
-        let request = kv_api::etcdserverpb::DeleteRangeRequest {
-            key: format!("{}/{}", self.prefix, self.address).into(),
-            ..Default::default()
-        };
+        let request = DeleteRangeRequest::one(self.key());
         // If the proxy's registration cannot be deleted now, it is deleted when its lease expires.
         let _ = self.client.kv().delete(request).await;
     }

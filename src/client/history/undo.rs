@@ -9,7 +9,7 @@ use kv_api::error::ApiError;
 use kv_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RequestOp, TxnRequest,
+    Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, TxnRequest,
 };
 use kv_api::mvccpb::KeyValue;
 use kv_api::mvccpb::event::EventType;
@@ -148,22 +148,13 @@ impl Step {
         2 * self.key.len() + self.value.len() + size_of::<Step>()
     }
 
-    fn operation(&self) -> RequestOp {
+    fn operation(&self) -> Request {
         let key = self.key.clone();
-        let request = match self.effect {
-            Effect::Delete => Request::RequestDeleteRange(DeleteRangeRequest {
-                key,
-                ..Default::default()
-            }),
-            _ => Request::RequestPut(PutRequest {
-                key,
-                value: self.value.clone(),
-                lease: self.lease,
-                ..Default::default()
-            }),
-        };
-        RequestOp {
-            request: Some(request),
+        match self.effect {
+            Effect::Delete => Request::RequestDeleteRange(DeleteRangeRequest::one(key)),
+            _ => {
+                Request::RequestPut(PutRequest::new(key, self.value.clone()).with_lease(self.lease))
+            }
         }
     }
 }
@@ -488,11 +479,7 @@ impl Plan {
                 compare.push(guard(part, CompareResult::Less, self.at + 1));
             }
         }
-        TxnRequest {
-            compare,
-            success: steps.iter().map(Step::operation).collect(),
-            failure: Vec::new(),
-        }
+        TxnRequest::of(steps.iter().map(Step::operation)).only_if(compare)
     }
 }
 

@@ -192,10 +192,7 @@ pub(crate) async fn lease_of_key(
     }
     let client = context.client().await?;
     // Read the key with its value: with `keys_only`, etcd 3.7 omits the lease.
-    let request = RangeRequest {
-        key: word.as_bytes().to_vec(),
-        ..Default::default()
-    };
+    let request = RangeRequest::one(word.as_bytes());
     let lease = client.kv().range(request).await;
     let lease = lease.map(|response| response.kvs.first().map(|kv| kv.lease));
     match (id, lease) {

@@ -9,7 +9,7 @@ use clap::Args;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+    DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest,
 };
 use kv_api::mvccpb::Event;
 use kv_api::mvccpb::event::EventType;
@@ -196,11 +196,7 @@ impl Mirror {
                 bar.set_length(page.count.max(0) as u64);
             }
             for kv in &page.kvs {
-                let request = PutRequest {
-                    key: self.renamed(&kv.key),
-                    value: kv.value.to_vec(),
-                    ..Default::default()
-                };
+                let request = PutRequest::new(self.renamed(&kv.key), kv.value.to_vec());
                 self.target.put(request).await?;
                 self.copied.fetch_add(1, Ordering::Relaxed);
                 bar.inc(1);
@@ -242,32 +238,19 @@ impl Mirror {
     }
 
     async fn replay(&self, events: &[Event]) -> kv_client::Result<()> {
-        let request = TxnRequest {
-            success: events.iter().map(|event| self.operation(event)).collect(),
-            ..Default::default()
-        };
+        let request = TxnRequest::of(events.iter().map(|event| self.operation(event)));
         self.target.txn(request).await?;
         self.copied
             .fetch_add(events.len() as u64, Ordering::Relaxed);
         Ok(())
     }
 
-    fn operation(&self, event: &Event) -> RequestOp {
+    fn operation(&self, event: &Event) -> Request {
         let kv = event.kv.clone().unwrap_or_default();
         let key = self.renamed(&kv.key);
-        let request = match event.r#type() {
-            EventType::Put => Request::RequestPut(PutRequest {
-                key,
-                value: kv.value.to_vec(),
-                ..Default::default()
-            }),
-            EventType::Delete => Request::RequestDeleteRange(DeleteRangeRequest {
-                key,
-                ..Default::default()
-            }),
-        };
-        RequestOp {
-            request: Some(request),
+        match event.r#type() {
+            EventType::Put => Request::RequestPut(PutRequest::new(key, kv.value.to_vec())),
+            EventType::Delete => Request::RequestDeleteRange(DeleteRangeRequest::one(key)),
         }
     }
 

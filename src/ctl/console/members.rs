@@ -181,10 +181,7 @@ pub(crate) async fn compact(call: &Call) -> Result<Value> {
         call.params.revision.filter(|revision| *revision > 0),
         "revision",
     )?;
-    let request = CompactionRequest {
-        revision,
-        physical: false,
-    };
+    let request = CompactionRequest::at(revision);
     call.client.kv().compact(request).await?;
     // Read the oldest available revision from the server: with `--keep-history`, kv may have compacted fewer revisions
     // than requested.

@@ -42,10 +42,7 @@ impl Registry {
     }
 
     async fn size(&self) -> Result<usize, Failure> {
-        let request = RangeRequest {
-            key: self.path("_config/size").into(),
-            ..RangeRequest::default()
-        };
+        let request = RangeRequest::one(self.path("_config/size"));
         let found = self.client.kv().range(request).await.map_err(transient)?;
         let size = found.kvs.first();
         let missing = || Failure::permanent("discovery: size key not found");
@@ -77,11 +74,10 @@ impl Registry {
         let size = self.size().await?;
         let (members, _) = self.members().await?;
         if let Some(own) = unregistered(&members, size, own)? {
-            let request = PutRequest {
-                key: self.path(&format!("members/{}", own.key())).into(),
-                value: own.text.clone().into(),
-                ..PutRequest::default()
-            };
+            let request = PutRequest::new(
+                self.path(&format!("members/{}", own.key())),
+                own.text.clone(),
+            );
             self.client.kv().put(request).await.map_err(transient)?;
         }
         let prefix = self.path("members/");

@@ -16,10 +16,7 @@ pub(crate) async fn lock(call: &Call, request: LockRequest) -> Result<LockRespon
 }
 
 pub(crate) async fn unlock(call: &mut Call, request: UnlockRequest) -> Result<UnlockResponse> {
-    let delete = DeleteRangeRequest {
-        key: request.key,
-        ..DeleteRangeRequest::default()
-    };
+    let delete = DeleteRangeRequest::one(request.key);
     let header = kv::delete_range(call, delete)
         .await
         .map_err(without_code)?

@@ -303,12 +303,7 @@ impl Attempt<'_> {
         value: &[u8],
         first: Option<&KeyValue>,
     ) -> Result<Option<ResponseHeader>, Status> {
-        let put = PutRequest {
-            key: self.key.clone(),
-            value: value.to_vec(),
-            lease: self.lease,
-            ..PutRequest::default()
-        };
+        let put = PutRequest::new(self.key.clone(), value).with_lease(self.lease);
         let mut request = put_if(put, own);
         if let Some(kv) = first {
             let target = TargetUnion::CreateRevision(kv.create_revision);

@@ -323,10 +323,7 @@ impl Store {
         values: Option<&Values>,
     ) -> PutResponse {
         if request.prev_kv {
-            let range = RangeRequest {
-                key: request.key.clone(),
-                ..RangeRequest::default()
-            };
+            let range = RangeRequest::one(request.key.clone());
             self.read_later(change, &range);
         }
         let previous = (request.ignore_value || request.ignore_lease).then(|| {

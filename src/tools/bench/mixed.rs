@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use kv_api::error::Detailed;
 use kv_api::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchResponse,
+    DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest, WatchResponse,
 };
 use kv_api::mvccpb::KeyValue;
 use kv_cli::failure::Failure;
@@ -20,7 +20,7 @@ use super::keys::{KeySpace, random_bytes};
 use super::load::{Run, Shares};
 use super::recorder::Recorder;
 use super::report::Outcome;
-use super::txn::{put, txn};
+use super::txn::put;
 
 /// The number of keys in one range request.
 const KEYS_PER_RANGE: u64 = 100;
@@ -182,7 +182,7 @@ impl Workload {
             let puts = keys
                 .iter()
                 .map(|key| put(self.key(*key), self.value(self.start)));
-            let answer = client.kv().txn(txn(puts)).await?;
+            let answer = client.kv().txn(TxnRequest::of(puts)).await?;
             revision = answer.header.unwrap_or_default().revision;
             for key in keys {
                 self.revisions[*key as usize].set(revision);
@@ -193,19 +193,12 @@ impl Workload {
 
     /// Writes the key that marks the end of the load. Its watch event stops `listen`.
     async fn end(&self, client: &Client) -> kv_client::Result<()> {
-        let last = PutRequest {
-            key: self.last_key(),
-            ..Default::default()
-        };
+        let last = PutRequest::new(self.last_key(), "");
         client.kv().put(last).await.map(drop)
     }
 
     async fn put(&self, client: &Client, key: u64, due: Instant) -> kv_client::Result<()> {
-        let request = PutRequest {
-            key: self.key(key),
-            value: self.value(due),
-            ..Default::default()
-        };
+        let request = PutRequest::new(self.key(key), self.value(due));
         let answer = client.kv().put(request).await?;
         let revision = answer.header.unwrap_or_default().revision;
         self.revisions[key as usize].update(|newest| newest.max(revision));

@@ -4,6 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use kv_api::etcdserverpb::TxnRequest;
 use kv_api::kvpb::Origin;
 use kv_base::tables::Batch;
 use kv_cli::failure::Failure;
@@ -15,7 +16,7 @@ use super::flags::Global;
 use super::keys::random_bytes;
 use super::recorder::Recorder;
 use super::report::{Outcome, Part};
-use super::txn::{put, txn};
+use super::txn::put;
 
 /// Bytes of values that the benchmarked MVCC store caches in memory.
 const CACHE_BYTES: usize = 64 << 20;
@@ -100,7 +101,7 @@ impl Mvcc {
                     random_bytes(wanted.value_size),
                 )
             });
-            let request = txn(pairs.map(|(key, value)| put(key, value)));
+            let request = TxnRequest::of(pairs.map(|(key, value)| put(key, value)));
             let due = Instant::now();
             let mut batch = Batch::default();
             let origin = Origin::default();

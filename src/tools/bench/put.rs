@@ -66,11 +66,8 @@ impl Put {
         });
         let plan = global.plan(self.total, self.rate);
         let measured = load::run(global, "put", &clients, plan, |client, n| {
-            let request = PutRequest {
-                key: [self.prefix.as_bytes(), &key(keys.pick(n), self.key_size)].concat(),
-                value: value(),
-                ..Default::default()
-            };
+            let key = [self.prefix.as_bytes(), &key(keys.pick(n), self.key_size)].concat();
+            let request = PutRequest::new(key, value());
             async move { client.kv().put(request).await.map(drop) }
         });
         let mut outcome = measured.await?.with_blank_lines();
@@ -95,10 +92,7 @@ async fn compact(client: Client, interval: Duration, delta: i64) {
         };
         let revision = reply.header.map_or(0, |header| header.revision) - delta;
         if revision > 0 {
-            let request = CompactionRequest {
-                revision,
-                physical: false,
-            };
+            let request = CompactionRequest::at(revision);
             // Ignore errors: the revision may already be compacted.
             let _ = client.kv().compact(request).await;
         }

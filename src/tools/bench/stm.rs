@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kv_api::etcdserverpb::RangeRequest;
 use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::etcdserverpb::{RangeRequest, TxnRequest};
 use kv_api::v3lockpb::{LockRequest, UnlockRequest};
 use kv_cli::failure::Failure;
 use kv_client::concurrency::compare;
@@ -14,7 +14,7 @@ use super::flags::Global;
 use super::keys::{key, random_bytes};
 use super::load::Run;
 use super::report::Outcome;
-use super::txn::{put, txn};
+use super::txn::put;
 
 const KEY_BYTES: i64 = 16;
 const LOCK: &[u8] = b"stmlock";
@@ -161,7 +161,7 @@ impl Stm {
         let written = keys.len() as i64 * self.txn_wr_percent / 100;
         let written = &keys[..written as usize];
         loop {
-            let mut request = txn([]);
+            let mut conditions = Vec::new();
             let mut revision = 0;
             for key in &keys {
                 let read = RangeRequest {
@@ -179,13 +179,13 @@ impl Stm {
                 let modified = answer.kvs.first().map_or(0, |kv| kv.mod_revision);
                 if isolation != Isolation::Committed {
                     let unchanged = TargetUnion::ModRevision(modified);
-                    request.compare.push(compare(key, unchanged));
+                    conditions.push(compare(key, unchanged));
                 }
             }
             let puts = written
                 .iter()
                 .map(|key| put(key.clone(), random_bytes(self.val_size)));
-            request.success = txn(puts).success;
+            let request = TxnRequest::of(puts).only_if(conditions);
             if client.kv().txn(request).await?.succeeded {
                 return Ok(());
             }

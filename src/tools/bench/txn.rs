@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kv_api::etcdserverpb::request_op::Request;
-use kv_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use kv_api::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
 use kv_cli::failure::Failure;
 use kv_cli::{parse, voice};
 
@@ -15,23 +15,8 @@ use super::load::Run;
 use super::range::{announce, bounds};
 use super::report::Outcome;
 
-/// Builds a transaction without comparisons.
-pub(super) fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
-    let op = |request| RequestOp {
-        request: Some(request),
-    };
-    TxnRequest {
-        success: requests.into_iter().map(op).collect(),
-        ..Default::default()
-    }
-}
-
 pub(super) fn put(key: Vec<u8>, value: Vec<u8>) -> Request {
-    Request::RequestPut(PutRequest {
-        key,
-        value,
-        ..Default::default()
-    })
+    Request::RequestPut(PutRequest::new(key, value))
 }
 
 /// Benchmark txn-put
@@ -74,7 +59,7 @@ impl TxnPut {
         let measured = load::run(global, "txn-put", &clients, plan, |client, n| {
             let numbers = n * each..(n + 1) * each;
             let puts = numbers.map(|n| put(key(keys.pick(n), self.key_size), value()));
-            let request = txn(puts);
+            let request = TxnRequest::of(puts);
             async move { client.kv().txn(request).await.map(drop) }
         });
         Ok(measured.await?.with_blank_lines())
@@ -125,7 +110,7 @@ impl TxnMixed {
         let (first, last) = (words.next().unwrap_or_default(), words.next());
         let last = last.or_else(|| (!self.end_key.is_empty()).then(|| self.end_key.clone().into()));
         let (key, range_end) = bounds(first, last, true);
-        txn([Request::RequestRange(RangeRequest {
+        TxnRequest::of([Request::RequestRange(RangeRequest {
             key,
             range_end,
             limit: self.limit,
@@ -147,7 +132,7 @@ impl TxnMixed {
         run.drive(plan, clients.len(), |job| {
             let writes = fastrand::f64() >= self.rw_ratio / (1.0 + self.rw_ratio);
             let request = if writes {
-                txn([put(key(keys.pick(job.n), self.key_size), value())])
+                TxnRequest::of([put(key(keys.pick(job.n), self.key_size), value())])
             } else {
                 read.clone()
             };

@@ -167,11 +167,7 @@ impl WatchGet {
         let clients = global.connect().await?;
         let mut first = 0;
         for n in 0..self.events.max(1) {
-            let request = PutRequest {
-                key: KEY.to_vec(),
-                value: n.to_string().into(),
-                ..Default::default()
-            };
+            let request = PutRequest::new(KEY, n.to_string());
             let revision = clients[0]
                 .kv()
                 .put(request)
@@ -267,11 +263,9 @@ impl FanOut {
     ) -> Result<(), Failure> {
         let putting = run.drive(self.puts, clients.len(), |job| {
             let stamp = (job.due - run.start).as_nanos() as u64;
-            let request = PutRequest {
-                key: self.keys[job.n as usize % self.keys.len()].clone(),
-                value: [&stamp.to_be_bytes()[..], &(self.filler)()].concat(),
-                ..Default::default()
-            };
+            let key = self.keys[job.n as usize % self.keys.len()].clone();
+            let value = [&stamp.to_be_bytes()[..], &(self.filler)()].concat();
+            let request = PutRequest::new(key, value);
             let kv = clients[job.worker % clients.len()].kv();
             async move {
                 let answer = kv.put(request).await;

@@ -205,10 +205,7 @@ pub(crate) async fn compact(member: &Member, revision: i64) -> Result<(), Error>
     let Some(revision) = keep_history::limit(member, revision).await? else {
         return Ok(());
     };
-    let request = CompactionRequest {
-        revision,
-        physical: false,
-    };
+    let request = CompactionRequest::at(revision);
     match member.propose(Command::Compaction(request)).await {
         Ok(_) | Err(Error::Api(ApiError::Compacted)) => Ok(()),
         Err(error) => Err(error),

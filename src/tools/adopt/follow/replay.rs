@@ -10,14 +10,14 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kv_api::etcdserverpb::compare::{CompareResult, TargetUnion};
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
-    LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, TxnRequest,
 };
 use kv_api::mvccpb::KeyValue;
-use kv_client::Config;
+use kv_client::{Config, concurrency};
 use kv_runtime::task;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -45,21 +45,15 @@ const EXPIRED_AFTER: Duration = Duration::from_secs(3);
 pub(crate) async fn revisions(target: &Side, revisions: &[Vec<&KeyValue>]) -> Result<usize> {
     let mut requests = vec![txn(&revisions[0])];
     if let Some(range) = deleted_range(target, &revisions[0]).await? {
-        requests[0].success = vec![op(Request::RequestDeleteRange(range))];
+        requests[0].success = vec![Request::RequestDeleteRange(range).into()];
     }
     for [before, changes] in revisions.array_windows() {
         let put = before.iter().find(|kv| kv.version > 0);
         let Some(put) = put.filter(|_| changes.len() <= OPS_PER_LEVEL) else {
             break;
         };
-        let mut request = txn(changes);
-        request.compare.push(Compare {
-            target: CompareTarget::Mod as i32,
-            key: put.key.to_vec(),
-            target_union: Some(TargetUnion::ModRevision(put.mod_revision)),
-            ..Compare::default()
-        });
-        requests.push(request);
+        let written = TargetUnion::ModRevision(put.mod_revision);
+        requests.push(txn(changes).only_if([concurrency::compare(&put.key, written)]));
     }
     let kv = target.slow().kv();
     let responses = join_all(requests.into_iter().map(|request| kv.txn(request))).await;
@@ -89,15 +83,9 @@ fn txn(changes: &[&KeyValue]) -> TxnRequest {
     };
     let compare = Compare {
         result: result as i32,
-        key: changes[0].key.to_vec(),
-        target_union: Some(TargetUnion::Version(version)),
-        ..Compare::default()
+        ..concurrency::compare(&changes[0].key, TargetUnion::Version(version))
     };
-    TxnRequest {
-        compare: vec![compare],
-        success: nest(changes.iter().copied().map(change).collect()),
-        failure: Vec::new(),
-    }
+    TxnRequest::of(nest(changes.iter().copied().map(change).collect())).only_if([compare])
 }
 
 /// Returns one range deletion that equals `changes`, if these are many deletions and such a range exists. As single
@@ -123,38 +111,20 @@ async fn deleted_range(target: &Side, changes: &[&KeyValue]) -> Result<Option<De
     }))
 }
 
-fn change(kv: &KeyValue) -> RequestOp {
+fn change(kv: &KeyValue) -> Request {
     let key = kv.key.to_vec();
-    op(match kv.version {
-        0 => Request::RequestDeleteRange(DeleteRangeRequest {
-            key,
-            ..DeleteRangeRequest::default()
-        }),
-        _ => Request::RequestPut(PutRequest {
-            key,
-            value: kv.value.to_vec(),
-            lease: kv.lease,
-            ..PutRequest::default()
-        }),
-    })
+    match kv.version {
+        0 => Request::RequestDeleteRange(DeleteRangeRequest::one(key)),
+        _ => Request::RequestPut(PutRequest::new(key, kv.value.to_vec()).with_lease(kv.lease)),
+    }
 }
 
-fn nest(mut ops: Vec<RequestOp>) -> Vec<RequestOp> {
+fn nest(mut ops: Vec<Request>) -> Vec<Request> {
     while ops.len() > OPS_PER_LEVEL {
-        let txn = |part: &[RequestOp]| {
-            op(Request::RequestTxn(TxnRequest {
-                success: part.to_vec(),
-                ..TxnRequest::default()
-            }))
-        };
+        let txn = |part: &[Request]| Request::RequestTxn(TxnRequest::of(part.to_vec()));
         ops = ops.chunks(OPS_PER_LEVEL).map(txn).collect();
     }
     ops
-}
-
-fn op(request: Request) -> RequestOp {
-    let request = Some(request);
-    RequestOp { request }
 }
 
 /// Grants a lease, unless it exists.
@@ -185,10 +155,7 @@ pub(crate) async fn revoke(target: &Side, id: i64) -> Result<()> {
 }
 
 pub(crate) async fn compact(target: &Side, revision: i64) -> Result<()> {
-    let request = CompactionRequest {
-        revision,
-        physical: false,
-    };
+    let request = CompactionRequest::at(revision);
     match target.client.kv().compact(request).await {
         Err(error) if error.is(ApiError::Compacted) => Ok(()),
         compacted => target.check(compacted).map(drop),

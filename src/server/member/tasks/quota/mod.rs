@@ -243,10 +243,7 @@ impl Recovery {
             self.next_compaction = now + PAUSE;
             return Ok(false);
         }
-        let request = CompactionRequest {
-            revision,
-            physical: false,
-        };
+        let request = CompactionRequest::at(revision);
         match self.member.propose(Command::Compaction(request)).await {
             Err(Error::Api(ApiError::Compacted)) => return Ok(false),
             compacted => compacted?,
