@@ -19,7 +19,7 @@ use kv_api::etcdserverpb::{
 use kv_api::mvccpb::event::EventType;
 use kv_api::mvccpb::{Event, KeyValue};
 
-use crate::{Client, Error, KeepAlive, Result, Watcher, prefix_end};
+use crate::{Client, Error, KeepAlive, Keys, Result, Watcher};
 
 /// A lease that is kept alive, so that its keys are deleted when their owner dies.
 pub struct Session {
@@ -220,14 +220,12 @@ impl<C: Calls> QueueEntry<C> {
         }
         loop {
             let older = RangeRequest {
-                key: self.prefix.clone(),
-                range_end: prefix_end(&self.prefix),
                 max_create_revision: self.revision - 1,
                 limit: 1,
                 keys_only: true,
                 sort_order: SortOrder::Descend.into(),
                 sort_target: SortTarget::Create.into(),
-                ..Default::default()
+                ..Keys::prefix(&self.prefix).at(0)
             };
             let response = self.calls.range(older).await?;
             let seen = response.header.unwrap_or_default().revision;
@@ -244,10 +242,8 @@ impl<C: Calls> QueueEntry<C> {
         start_revision: i64,
     ) -> std::result::Result<(), C::Error> {
         let request = WatchCreateRequest {
-            key: kv.key.to_vec(),
-            start_revision,
             filters: vec![FilterType::Noput.into()],
-            ..Default::default()
+            ..Keys::one(&kv.key).watch_from(start_revision)
         };
         let mut events = self.calls.watch(request).await?;
         loop {
@@ -318,33 +314,18 @@ impl<C: Calls> Observer<C> {
             let header = response.header;
             let revision = header.unwrap_or_default().revision;
             if let Some(kv) = response.kvs.into_iter().next() {
-                let events = self.watch(kv.key.to_vec(), Vec::new(), revision + 1);
-                self.leader = Some(events.await?);
+                let request = Keys::one(&kv.key).watch_from(revision + 1);
+                self.leader = Some(self.calls.watch(request).await?);
                 return Ok(RangeResponse {
                     header,
                     kvs: vec![kv],
                     ..Default::default()
                 });
             }
-            let end = prefix_end(&self.prefix);
-            let mut events = self.watch(self.prefix.clone(), end, revision + 1).await?;
+            let request = Keys::prefix(&self.prefix).watch_from(revision + 1);
+            let mut events = self.calls.watch(request).await?;
             events.next().await?;
         }
-    }
-
-    async fn watch(
-        &self,
-        key: Vec<u8>,
-        range_end: Vec<u8>,
-        start_revision: i64,
-    ) -> std::result::Result<C::Events, C::Error> {
-        let request = WatchCreateRequest {
-            key,
-            range_end,
-            start_revision,
-            ..Default::default()
-        };
-        self.calls.watch(request).await
     }
 }
 
@@ -373,12 +354,10 @@ pub fn first(name: &[u8]) -> RangeRequest {
 
 fn oldest(prefix: &[u8]) -> RangeRequest {
     RangeRequest {
-        key: prefix.to_vec(),
-        range_end: prefix_end(prefix),
         limit: 1,
         sort_order: SortOrder::Ascend.into(),
         sort_target: SortTarget::Create.into(),
-        ..Default::default()
+        ..Keys::prefix(prefix).at(0)
     }
 }
 

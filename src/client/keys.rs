@@ -1,6 +1,7 @@
 //! A selection of keys, and the requests for it.
 
-use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kv_api::etcdserverpb::{Compare, DeleteRangeRequest, RangeRequest, WatchCreateRequest};
 
 use crate::prefix_end;
 
@@ -12,6 +13,10 @@ pub struct Keys {
 }
 
 impl Keys {
+    pub fn all() -> Keys {
+        Keys::prefix(b"")
+    }
+
     pub fn one(key: &[u8]) -> Keys {
         Keys {
             key: key.to_vec(),
@@ -35,6 +40,43 @@ impl Keys {
             range_end: self.end.clone(),
             revision,
             ..Default::default()
+        }
+    }
+
+    /// Returns a request for the number of these keys at `revision`.
+    pub fn count_at(&self, revision: i64) -> RangeRequest {
+        RangeRequest {
+            count_only: true,
+            ..self.at(revision)
+        }
+    }
+
+    /// Returns a request to watch these keys. A `start_revision` of 0 means the next revision.
+    pub fn watch_from(self, start_revision: i64) -> WatchCreateRequest {
+        WatchCreateRequest {
+            key: self.key,
+            range_end: self.end,
+            start_revision,
+            ..Default::default()
+        }
+    }
+
+    pub fn deletion(self) -> DeleteRangeRequest {
+        DeleteRangeRequest {
+            key: self.key,
+            range_end: self.end,
+            prev_kv: false,
+        }
+    }
+
+    /// Returns a comparison of each key's mod revision with `revision`.
+    pub fn modified(self, result: CompareResult, revision: i64) -> Compare {
+        Compare {
+            result: result.into(),
+            target: CompareTarget::Mod.into(),
+            key: self.key,
+            range_end: self.end,
+            target_union: Some(TargetUnion::ModRevision(revision)),
         }
     }
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode};
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use kv_api::etcdserverpb::RangeRequest;
 use kv_base::metrics;
-use kv_client::{Client, Config};
+use kv_client::{Client, Config, Keys};
 use kv_net::RequestBody;
 use kv_net::rpc::body::answer;
 use kv_runtime::resource_usage;
@@ -102,10 +102,7 @@ impl Pages {
         let client = Client::connect(config).await.map_err(health_error)?;
         check(&client).await?;
         let watch = client.watch();
-        let created = watch.create(WatchCreateRequest {
-            key: b"a".to_vec(),
-            ..WatchCreateRequest::default()
-        });
+        let created = watch.create(Keys::one(b"a").watch_from(0));
         match tokio::time::timeout(WATCH_TIMEOUT, created).await {
             Ok(created) => created.map(drop).map_err(health_error),
             Err(_) => Err("WATCH TIMEOUT".into()),

@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use kv_api::etcdserverpb::{
-    DeleteRangeRequest, LeaseGrantRequest, Member, MemberListResponse, PutRequest, RangeRequest,
+    DeleteRangeRequest, LeaseGrantRequest, Member, MemberListResponse, PutRequest,
 };
-use kv_client::{Client, prefix_end};
+use kv_client::{Client, Keys};
 use serde_json::{Value, json};
 use tracing::{info, warn};
 
@@ -112,11 +112,7 @@ impl Registry {
 
     async fn registered(&self) -> kv_client::Result<Vec<Member>> {
         let key = format!("{}/", self.prefix).into_bytes();
-        let request = RangeRequest {
-            range_end: prefix_end(&key),
-            key,
-            ..RangeRequest::default()
-        };
+        let request = Keys::prefix(&key).at(0);
         let found = self.client.kv().range(request).await?;
         let members = found.kvs.iter();
         Ok(members.filter_map(|kv| read(&kv.value)).collect())

@@ -58,18 +58,15 @@ impl Events {
         let watched = if trusts_progress || until.is_none() {
             keys.clone()
         } else {
-            Keys::prefix(b"")
+            Keys::all()
         };
         let omits_puts = wanted == Wanted::Deletions && has_origins(client).await?;
         let watch = client.watch();
         let watcher = watch.start(WatchCreateRequest {
-            key: watched.key,
-            range_end: watched.end,
-            start_revision: after.saturating_add(1),
             prev_kv: wanted == Wanted::ChangesWithPrevious,
             filters: Vec::from_iter(omits_puts.then_some(FilterType::Noput as i32)),
             fragment: true,
-            ..Default::default()
+            ..watched.watch_from(after.saturating_add(1))
         })?;
         Ok(Events {
             watch,

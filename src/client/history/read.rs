@@ -42,10 +42,7 @@ impl Bounds {
 /// Finds the oldest and the newest readable revision. Uses binary search, because etcd has no RPC for the oldest
 /// revision. Each request reads only the first of `keys`.
 pub async fn bounds(client: &Client, keys: &Keys) -> Result<Bounds> {
-    let probe = |revision| RangeRequest {
-        count_only: true,
-        ..Keys::one(&keys.key).at(revision)
-    };
+    let probe = |revision| Keys::one(&keys.key).count_at(revision);
     let header = client.kv().range(probe(0)).await?.header;
     let newest = header.unwrap_or_default().revision;
     let (mut oldest, mut readable) = (1, newest);

@@ -6,11 +6,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kv_api::etcdserverpb::compare::CompareResult;
 use kv_api::etcdserverpb::request_op::Request;
-use kv_api::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, TxnRequest,
-};
+use kv_api::etcdserverpb::{DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, TxnRequest};
 use kv_api::mvccpb::KeyValue;
 use kv_api::mvccpb::event::EventType;
 use tonic::Code;
@@ -449,21 +447,9 @@ impl Plan {
     }
 
     fn transaction(&self, start: usize, end: usize) -> TxnRequest {
-        let guard = |keys: Keys, result: CompareResult, revision| Compare {
-            result: result.into(),
-            target: CompareTarget::Mod.into(),
-            key: keys.key,
-            range_end: keys.end,
-            target_union: Some(TargetUnion::ModRevision(revision)),
-        };
         let steps = &self.steps[start..end];
-        let unchanged = |step: &Step| {
-            guard(
-                Keys::one(&step.key),
-                CompareResult::Equal,
-                step.mod_revision,
-            )
-        };
+        let unchanged =
+            |step: &Step| Keys::one(&step.key).modified(CompareResult::Equal, step.mod_revision);
         let mut compare = Vec::from_iter(steps.iter().map(unchanged));
         // Each transaction checks that the keys from its first step up to the next transaction's first step are
         // unchanged. Earlier transactions wrote no key in this part of the range.
@@ -476,7 +462,7 @@ impl Plan {
                 (part.end, positions.end) = (next.key.clone(), next.position);
             }
             if positions.len() <= MAX_GUARDED_KEYS {
-                compare.push(guard(part, CompareResult::Less, self.at + 1));
+                compare.push(part.modified(CompareResult::Less, self.at + 1));
             }
         }
         TxnRequest::of(steps.iter().map(Step::operation)).only_if(compare)

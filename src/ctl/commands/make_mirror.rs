@@ -8,9 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::request_op::Request;
-use kv_api::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest,
-};
+use kv_api::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use kv_api::mvccpb::Event;
 use kv_api::mvccpb::event::EventType;
 use kv_cli::failure::{Exit, Failure};
@@ -211,13 +209,8 @@ impl Mirror {
     /// Replays changes from `start_revision` on. Each revision becomes one transaction, or several if it has more than
     /// `max_ops` events.
     async fn follow(&self, start_revision: i64) -> kv_client::Result<()> {
-        let Keys { key, end } = Keys::prefix(&self.prefix);
-        let mut watcher = self.source.watch().start(WatchCreateRequest {
-            key,
-            range_end: end,
-            start_revision,
-            ..Default::default()
-        })?;
+        let request = Keys::prefix(&self.prefix).watch_from(start_revision);
+        let mut watcher = self.source.watch().start(request)?;
         while let Some(response) = watcher.next().await {
             let response = response?;
             if response.compact_revision != 0 {

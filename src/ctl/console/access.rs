@@ -34,10 +34,8 @@ const MAX_PERMISSIONS: usize = 5000;
 /// This needs no quorum. It also makes a client with a password replace its expired token.
 pub(crate) async fn check_login(call: &Call) -> Result<()> {
     let request = RangeRequest {
-        key: vec![0],
         serializable: true,
-        count_only: true,
-        ..Default::default()
+        ..Keys::one(&[0]).count_at(0)
     };
     match call
         .client
@@ -58,7 +56,7 @@ pub(crate) async fn session(call: &Call) -> Result<Value> {
     let (auth, maintenance) = (client.auth(), client.maintenance());
     // The user name is only displayed and used to list permissions. The auth token decides what the user can do.
     let user = call.config.user.clone().filter(|name| !name.is_empty());
-    let all = Keys::prefix(b"");
+    let all = Keys::all();
     let (status, times, bounds, enabled, users, prefixes) = tokio::join!(
         maintenance.status(StatusRequest {}),
         client.revision_at(RevisionAtRequest { wall_time_ms: 0 }),

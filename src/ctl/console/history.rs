@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-use kv_api::etcdserverpb::RangeRequest;
 use kv_client::history;
 use kv_client::history::{Action, Effect, Feed, Filter, Keys, Plan, Revision, Step, Target, Undo};
 use parking_lot::Mutex;
@@ -144,10 +143,7 @@ pub(crate) async fn log(call: &Call) -> Result<Value> {
 pub(crate) async fn changes(call: &Call) -> Result<Value> {
     let after = required(call.params.after.filter(|after| *after > 0), "after")?;
     let (client, filter) = (&call.client, filter(call));
-    let probe = RangeRequest {
-        count_only: true,
-        ..Keys::one(&filter.keys.key).at(0)
-    };
+    let probe = Keys::one(&filter.keys.key).count_at(0);
     let header = client.kv().range(probe).await?.header;
     // The browser's next poll continues after `reached`, even if no matching key has changed. Otherwise each poll would
     // read the same revisions again.

@@ -5,13 +5,10 @@ use std::cmp::Reverse;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kv_api::etcdserverpb::compare::CompareResult;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::response_op::Response;
-use kv_api::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp,
-    TxnRequest, TxnResponse,
-};
+use kv_api::etcdserverpb::{LeaseTimeToLiveRequest, PutRequest, TxnRequest, TxnResponse};
 use kv_api::mvccpb::KeyValue;
 use kv_client::history;
 use kv_client::history::{Keys, Pages};
@@ -252,11 +249,7 @@ pub(crate) async fn usage(call: &Call) -> Result<Value> {
 }
 
 async fn read(call: &Call, revision: i64) -> Result<(Option<KeyValue>, i64)> {
-    let request = RangeRequest {
-        key: call.params.key()?.to_vec(),
-        revision,
-        ..Default::default()
-    };
+    let request = Keys::one(call.params.key()?).at(revision);
     let mut response = call.client.kv().range(request).await?;
     Ok((
         response.kvs.pop(),
@@ -307,10 +300,8 @@ pub(crate) async fn put(call: &Call) -> Result<Value> {
         }
     };
     let put = Request::RequestPut(PutRequest {
-        key: key.to_vec(),
-        value,
         ignore_lease: seen != 0,
-        ..Default::default()
+        ..PutRequest::new(key, value)
     });
     let response = write_if(call, Keys::one(key), (CompareResult::Equal, seen), put).await?;
     Ok(json!({ "revision": response.header.unwrap_or_default().revision }))
@@ -329,11 +320,7 @@ pub(crate) async fn delete(call: &Call) -> Result<Value> {
             required(params.revision, "revision")?.saturating_add(1),
         ),
     };
-    let delete = Request::RequestDeleteRange(DeleteRangeRequest {
-        key: keys.key.clone(),
-        range_end: keys.end.clone(),
-        prev_kv: false,
-    });
+    let delete = Request::RequestDeleteRange(keys.clone().deletion());
     let mut response = write_if(call, keys, condition, delete).await?;
     let deleted = match response.responses.pop().and_then(|op| op.response) {
         Some(Response::ResponseDeleteRange(deletion)) => deletion.deleted,
@@ -349,19 +336,7 @@ async fn write_if(
     (result, revision): (CompareResult, i64),
     write: Request,
 ) -> Result<TxnResponse> {
-    let request = TxnRequest {
-        compare: vec![Compare {
-            result: result.into(),
-            target: CompareTarget::Mod.into(),
-            key: keys.key,
-            range_end: keys.end,
-            target_union: Some(TargetUnion::ModRevision(revision)),
-        }],
-        success: vec![RequestOp {
-            request: Some(write),
-        }],
-        failure: Vec::new(),
-    };
+    let request = TxnRequest::of([write]).only_if([keys.modified(result, revision)]);
     let response = call.client.kv().txn(request).await?;
     let conflict = "another client has changed the data in the meantime; nothing was written";
     let response = Some(response).filter(|response| response.succeeded);

@@ -685,9 +685,8 @@ pub(crate) fn own_certificate(config: &Config) -> Option<(String, Summary)> {
 /// Checks that the server answers a read. "Permission denied" also shows that it works.
 pub(crate) async fn probe(client: &Client, serializable: bool) -> kv_client::Result<()> {
     let request = RangeRequest {
-        key: b"health".to_vec(),
         serializable,
-        ..Default::default()
+        ..RangeRequest::one("health")
     };
     match client.kv().range(request).await {
         Err(error) if !error.is(ApiError::PermissionDenied) => Err(error),
@@ -732,9 +731,8 @@ async fn heaviest(config: &Config) -> kv_client::Result<Option<(String, i64, i64
     let client = connect(config).await?;
     let count = async |prefix: &str| {
         let request = RangeRequest {
-            count_only: true,
             serializable: true,
-            ..Keys::prefix(prefix.as_bytes()).at(0)
+            ..Keys::prefix(prefix.as_bytes()).count_at(0)
         };
         client.kv().range(request).await.map(|answer| answer.count)
     };

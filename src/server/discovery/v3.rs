@@ -1,8 +1,8 @@
 //! v3 discovery: registers under `/_etcd/registry/TOKEN` in another cluster.
 
 use kv_api::etcdserverpb::range_request::{SortOrder, SortTarget};
-use kv_api::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
-use kv_client::{Client, prefix_end};
+use kv_api::etcdserverpb::{PutRequest, RangeRequest};
+use kv_client::{Client, Keys};
 use kv_net::Dialer;
 
 use super::{Failure, OwnEntry, cluster_of, read_size, unregistered};
@@ -53,11 +53,9 @@ impl Registry {
     async fn members(&self) -> Result<(Vec<(String, String)>, i64), Failure> {
         let prefix = self.path("members/");
         let request = RangeRequest {
-            key: prefix.clone().into(),
-            range_end: prefix_end(prefix.as_bytes()),
             sort_order: SortOrder::Ascend as i32,
             sort_target: SortTarget::Create as i32,
-            ..RangeRequest::default()
+            ..Keys::prefix(prefix.as_bytes()).at(0)
         };
         let found = self.client.kv().range(request).await.map_err(transient)?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -86,12 +84,7 @@ impl Registry {
             if let Some(cluster) = cluster_of(&members, size, own)? {
                 return Ok(cluster);
             }
-            let request = WatchCreateRequest {
-                key: prefix.clone().into(),
-                range_end: prefix_end(prefix.as_bytes()),
-                start_revision: revision + 1,
-                ..WatchCreateRequest::default()
-            };
+            let request = Keys::prefix(prefix.as_bytes()).watch_from(revision + 1);
             let watcher = self.client.watch().create(request).await;
             let mut watcher = watcher.map_err(transient)?;
             // Ignore the content of the watch event: the next iteration lists the registered members again.

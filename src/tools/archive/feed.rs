@@ -7,10 +7,9 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_api::kvpb::{FollowRecord, LeaseRecord, Origin};
 use kv_api::mvccpb::KeyValue;
-use kv_client::{Config, Watcher, history};
+use kv_client::{Config, Keys, Watcher, history};
 use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -95,12 +94,7 @@ impl Feed {
         };
         let before = revision - i64::from(is_complete(&side).await?);
         let watch = side.client.watch_without_reconnect();
-        let request = WatchCreateRequest {
-            key: vec![0],
-            range_end: vec![0],
-            start_revision: before + 1,
-            ..WatchCreateRequest::default()
-        };
+        let request = Keys::all().watch_from(before + 1);
         let created = timeout(WATCH_TIMEOUT, watch.create(request)).await;
         let mut feed = Feed {
             watcher: side.check(created.unwrap_or(Err(kv_client::Error::DeadlineExceeded)))?,

@@ -7,13 +7,11 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use kv_api::error::Detailed;
-use kv_api::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest, WatchResponse,
-};
+use kv_api::etcdserverpb::{PutRequest, RangeRequest, TxnRequest, WatchResponse};
 use kv_api::mvccpb::KeyValue;
 use kv_cli::failure::Failure;
 use kv_cli::voice;
-use kv_client::{Client, Watcher, prefix_end};
+use kv_client::{Client, Keys, Watcher};
 
 use super::flags::Global;
 use super::keys::{KeySpace, random_bytes};
@@ -111,13 +109,10 @@ impl Mixed {
             revisions: vec![Cell::new(0); keys.size() as usize],
             is_written: Cell::new(false),
         };
-        let everything = WatchCreateRequest {
-            key: workload.prefix.clone().into(),
-            range_end: prefix_end(workload.prefix.as_bytes()),
-            start_revision: workload.create_keys(&control_client).await? + 1,
-            ..Default::default()
-        };
-        let mut watcher = control_client.watch().create(everything.clone()).await?;
+        let all = Keys::prefix(workload.prefix.as_bytes());
+        let created = workload.create_keys(&control_client).await?;
+        let request = all.clone().watch_from(created + 1);
+        let mut watcher = control_client.watch().create(request).await?;
 
         let names = ["put", "get", "range", "watch", "put-to-watch"];
         let (run, recorders) = Run::begin(global, names).await?;
@@ -145,12 +140,7 @@ impl Mixed {
         };
         let ended = tokio::try_join!(requests, workload.listen(&mut watcher, &recorders[4]));
         let outcome = run.end().await.own_load();
-        let all = DeleteRangeRequest {
-            key: everything.key,
-            range_end: everything.range_end,
-            prev_kv: false,
-        };
-        control_client.kv().delete(all).await?;
+        control_client.kv().delete(all.deletion()).await?;
         ended?;
         Ok(outcome)
     }
@@ -217,11 +207,7 @@ impl Workload {
 
     /// Starts a watcher at the revision of a known write, and waits for its event.
     async fn watch(&self, watch: &kv_client::Watch, key: u64) -> kv_client::Result<()> {
-        let request = WatchCreateRequest {
-            key: self.key(key),
-            start_revision: self.revisions[key as usize].get(),
-            ..Default::default()
-        };
+        let request = Keys::one(&self.key(key)).watch_from(self.revisions[key as usize].get());
         let mut watcher = watch.start(request)?;
         while next(&mut watcher).await?.events.is_empty() {}
         Ok(())

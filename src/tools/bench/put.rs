@@ -2,13 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use kv_api::etcdserverpb::{
-    CompactionRequest, HashKvRequest, PutRequest, RangeRequest, StatusRequest,
-};
+use kv_api::etcdserverpb::{CompactionRequest, HashKvRequest, PutRequest, StatusRequest};
 use kv_base::text::{format_duration, go, human_size};
 use kv_cli::failure::Failure;
 use kv_cli::voice;
-use kv_client::Client;
+use kv_client::{Client, Keys};
 use kv_runtime::task;
 
 use super::flags::Global;
@@ -82,11 +80,7 @@ impl Put {
 async fn compact(client: Client, interval: Duration, delta: i64) {
     loop {
         tokio::time::sleep(interval).await;
-        let here = RangeRequest {
-            key: b"compact".to_vec(),
-            count_only: true,
-            ..Default::default()
-        };
+        let here = Keys::one(b"compact").count_at(0);
         let Ok(reply) = client.kv().range(here).await else {
             continue;
         };

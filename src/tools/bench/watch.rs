@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use kv_api::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
 use kv_api::mvccpb::Event;
 use kv_cli::failure::Failure;
-use kv_client::{Client, MAX_UNREAD_BYTES, MAX_UNREAD_RESPONSES};
+use kv_client::{Client, Keys, MAX_UNREAD_BYTES, MAX_UNREAD_RESPONSES};
 use kv_runtime::task;
 
 use super::flags::Global;
@@ -168,13 +168,8 @@ impl WatchGet {
         let mut first = 0;
         for n in 0..self.events.max(1) {
             let request = PutRequest::new(KEY, n.to_string());
-            let revision = clients[0]
-                .kv()
-                .put(request)
-                .await?
-                .header
-                .unwrap_or_default()
-                .revision;
+            let response = clients[0].kv().put(request).await?;
+            let revision = response.header.unwrap_or_default().revision;
             first = if n == 0 { revision } else { first };
         }
         let request = RangeRequest {
@@ -191,11 +186,7 @@ impl WatchGet {
         let (run, [reads]) = Run::begin(global, ["watch-get"]).await?;
         for n in 0..self.watchers.max(0) as usize {
             let stream = n % streams.len();
-            let request = WatchCreateRequest {
-                key: KEY.to_vec(),
-                start_revision: first,
-                ..Default::default()
-            };
+            let request = Keys::one(KEY).watch_from(first);
             streams[stream].add(request, self.events.max(1) as u64)?;
         }
         let received = Recorder::new(run.start);

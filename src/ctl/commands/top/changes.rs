@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
 use kv_cli::complete::keys::group;
@@ -35,12 +34,7 @@ struct Traffic {
 impl Changes {
     /// Starts to count the changes of the keys with the prefix `below`.
     pub(crate) async fn watch(client: &Client, below: &str) -> kv_client::Result<Changes> {
-        let range = Keys::prefix(below.as_bytes()).at(0);
-        let request = WatchCreateRequest {
-            key: range.key,
-            range_end: range.range_end,
-            ..Default::default()
-        };
+        let request = Keys::prefix(below.as_bytes()).watch_from(0);
         let watcher = client.watch().create(request).await?;
         let counts = Counts::default();
         let counter = count(watcher, below.into(), counts.clone());

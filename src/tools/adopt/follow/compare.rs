@@ -1,9 +1,10 @@
 //! Compares the keys of both clusters at one revision.
 
 use kv_api::etcdserverpb::{HashKvRequest, RangeRequest};
+use kv_client::Keys;
 use prost::Message;
 
-use super::side::{Result, Side, Stop, all_keys};
+use super::side::{Result, Side, Stop};
 
 /// The target size of one page of compared keys. etcd counts all later keys for each page, so small pages are slow.
 const PAGE_BYTES: usize = 8 << 20;
@@ -33,7 +34,7 @@ pub(crate) async fn compare(source: &Side, target: &Side, revision: i64) -> Resu
         let request = RangeRequest {
             key,
             limit: limit as i64,
-            ..all_keys(revision)
+            ..Keys::all().at(revision)
         };
         let (ours, theirs) =
             tokio::try_join!(source.range(request.clone()), target.range(request))?;
@@ -57,10 +58,7 @@ pub(crate) async fn compare(source: &Side, target: &Side, revision: i64) -> Resu
 
 /// Fails unless both clusters have the same number of keys at `revision`. This is fast enough for a cut-over.
 pub(crate) async fn compare_count(source: &Side, target: &Side, revision: i64) -> Result<()> {
-    let request = RangeRequest {
-        count_only: true,
-        ..all_keys(revision)
-    };
+    let request = Keys::all().count_at(revision);
     let (ours, theirs) = tokio::try_join!(source.range(request.clone()), target.range(request))?;
     if ours.count == theirs.count {
         Ok(())

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use kv_api::etcdserverpb::WatchResponse;
 use kv_api::fence::{Fence, Stage};
 use kv_api::kvpb::follow_request::Step;
 use kv_api::kvpb::{
@@ -19,7 +19,7 @@ use kv_api::kvpb::{
 use kv_api::mvccpb::KeyValue;
 use kv_cli::progress;
 use kv_cli::voice::Voice;
-use kv_client::Watcher;
+use kv_client::{Keys, Watcher};
 use kv_state::machine::follow::PROVISIONAL_TTL;
 use prost::Message;
 use tokio::time::Instant;
@@ -303,14 +303,11 @@ impl Follower {
     fn watcher(&mut self) -> Result<&mut Watcher> {
         let watcher = match self.watcher.take() {
             Some(watcher) => watcher,
-            None => self
-                .source
-                .check(self.source.client.watch().start(WatchCreateRequest {
-                    key: vec![0],
-                    range_end: vec![0],
-                    start_revision: self.revision() + 1,
-                    ..WatchCreateRequest::default()
-                }))?,
+            None => {
+                let request = Keys::all().watch_from(self.revision() + 1);
+                let started = self.source.client.watch().start(request);
+                self.source.check(started)?
+            }
         };
         Ok(self.watcher.insert(watcher))
     }

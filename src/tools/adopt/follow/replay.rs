@@ -14,10 +14,10 @@ use kv_api::etcdserverpb::compare::{CompareResult, TargetUnion};
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
-    LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, TxnRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, TxnRequest,
 };
 use kv_api::mvccpb::KeyValue;
-use kv_client::{Config, concurrency};
+use kv_client::{Config, Keys, concurrency};
 use kv_runtime::task;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -96,19 +96,10 @@ async fn deleted_range(target: &Side, changes: &[&KeyValue]) -> Result<Option<De
         return Ok(None);
     }
     let key = changes[0].key.to_vec();
-    let range_end = [&changes[changes.len() - 1].key[..], &[0]].concat();
-    let count = RangeRequest {
-        key: key.clone(),
-        range_end: range_end.clone(),
-        count_only: true,
-        ..RangeRequest::default()
-    };
-    let is_whole = target.range(count).await?.count == changes.len() as i64;
-    Ok(is_whole.then_some(DeleteRangeRequest {
-        key,
-        range_end,
-        prev_kv: false,
-    }))
+    let end = [&changes[changes.len() - 1].key[..], &[0]].concat();
+    let keys = Keys { key, end };
+    let is_whole = target.range(keys.count_at(0)).await?.count == changes.len() as i64;
+    Ok(is_whole.then_some(keys.deletion()))
 }
 
 fn change(kv: &KeyValue) -> Request {

@@ -10,7 +10,7 @@ use kv_api::etcdserverpb::{
     AlarmRequest, AlarmType, LeaseTimeToLiveRequest, RangeRequest, RangeResponse,
 };
 use kv_api::fence::Fence;
-use kv_client::{Client, Config, Endpoint};
+use kv_client::{Client, Config, Endpoint, Keys};
 use tonic::Code;
 
 /// The timeout of calls that take longer the more data the cluster has.
@@ -222,23 +222,9 @@ impl Side {
     }
 }
 
-/// The request for all keys at `revision`.
-pub(crate) fn all_keys(revision: i64) -> RangeRequest {
-    RangeRequest {
-        key: vec![0],
-        range_end: vec![0],
-        revision,
-        ..RangeRequest::default()
-    }
-}
-
 /// Returns the cheapest range request at `revision`: it counts a single key.
 fn probe(revision: i64) -> RangeRequest {
-    RangeRequest {
-        range_end: Vec::new(),
-        count_only: true,
-        ..all_keys(revision)
-    }
+    Keys::one(&[0]).count_at(revision)
 }
 
 fn stop(endpoint: &str, error: &kv_client::Error) -> Stop {
