@@ -12,13 +12,9 @@ macro_rules! calls {
     ($(#[$doc:meta])* $group:ident: $($call:ident = $rpc:ident ($request:ty) -> $response:ty;)*) => {
         $(#[$doc])*
         #[derive(Clone)]
-        pub struct $group(Client);
+        pub struct $group(pub(super) Client);
 
         impl $group {
-            pub(super) fn new(client: Client) -> $group {
-                $group(client)
-            }
-
             $(
                 pub async fn $call(&self, request: $request) -> Result<$response> {
                     const METHOD: Method<$request, $response> =

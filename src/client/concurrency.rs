@@ -67,17 +67,17 @@ pub trait Calls: Send + Sync {
     fn txn(
         &self,
         request: TxnRequest,
-    ) -> impl Future<Output = std::result::Result<TxnResponse, Self::Error>> + Send;
+    ) -> impl Future<Output = Result<TxnResponse, Self::Error>> + Send;
 
     fn range(
         &self,
         request: RangeRequest,
-    ) -> impl Future<Output = std::result::Result<RangeResponse, Self::Error>> + Send;
+    ) -> impl Future<Output = Result<RangeResponse, Self::Error>> + Send;
 
     fn watch(
         &self,
         request: WatchCreateRequest,
-    ) -> impl Future<Output = std::result::Result<Self::Events, Self::Error>> + Send;
+    ) -> impl Future<Output = Result<Self::Events, Self::Error>> + Send;
 }
 
 /// The responses of one watch.
@@ -85,9 +85,7 @@ pub trait Events: Send {
     type Error;
 
     /// Waits for the next response. A cancelled watch is an error, unless compaction was the reason.
-    fn next(
-        &mut self,
-    ) -> impl Future<Output = std::result::Result<WatchResponse, Self::Error>> + Send;
+    fn next(&mut self) -> impl Future<Output = Result<WatchResponse, Self::Error>> + Send;
 }
 
 impl Calls for Client {
@@ -153,7 +151,7 @@ impl<C: Calls> QueueEntry<C> {
         lease: i64,
         name: &[u8],
         value: &[u8],
-    ) -> std::result::Result<(QueueEntry<C>, QueueState), C::Error> {
+    ) -> Result<(QueueEntry<C>, QueueState), C::Error> {
         let prefix = prefix(name);
         let key = key(name, lease);
         let put = PutRequest::new(key.clone(), value).with_lease(lease);
@@ -195,7 +193,7 @@ impl<C: Calls> QueueEntry<C> {
     }
 
     /// Waits until all older keys are deleted. Returns the waiter's own key, or an empty range if that was deleted too.
-    pub async fn wait_until_first(&mut self) -> std::result::Result<RangeResponse, C::Error> {
+    pub async fn wait_until_first(&mut self) -> Result<RangeResponse, C::Error> {
         loop {
             self.wait_for_older_keys().await?;
             let own = RangeRequest::one(self.key.clone());
@@ -212,7 +210,7 @@ impl<C: Calls> QueueEntry<C> {
     }
 
     /// Waits until all keys of this lock or election with a lower create revision are deleted.
-    async fn wait_for_older_keys(&self) -> std::result::Result<(), C::Error> {
+    async fn wait_for_older_keys(&self) -> Result<(), C::Error> {
         // No key can be older than the first revision. Return early, because `max_create_revision: 0` would disable the
         // filter.
         if self.revision <= 1 {
@@ -236,11 +234,7 @@ impl<C: Calls> QueueEntry<C> {
         }
     }
 
-    async fn wait_for_deletion(
-        &self,
-        kv: KeyValue,
-        start_revision: i64,
-    ) -> std::result::Result<(), C::Error> {
+    async fn wait_for_deletion(&self, kv: KeyValue, start_revision: i64) -> Result<(), C::Error> {
         let request = WatchCreateRequest {
             filters: vec![FilterType::Noput.into()],
             ..Keys::one(&kv.key).watch_from(start_revision)
@@ -254,7 +248,7 @@ impl<C: Calls> QueueEntry<C> {
     }
 
     /// Leaves the queue: deletes the waiter's key, unless that key has been recreated in the meantime.
-    pub async fn leave(self) -> std::result::Result<(), C::Error> {
+    pub async fn leave(self) -> Result<(), C::Error> {
         let target = TargetUnion::CreateRevision(self.revision);
         let request = delete_if(&self.key, target);
         self.calls.txn(request).await.map(drop)
@@ -269,12 +263,6 @@ pub struct Observer<C: Calls = Client> {
     leader: Option<C::Events>,
 }
 
-impl Observer {
-    pub fn new(client: &Client, name: &[u8]) -> Observer {
-        Observer::of(client.clone(), name)
-    }
-}
-
 impl<C: Calls> Observer<C> {
     pub fn of(calls: C, name: &[u8]) -> Observer<C> {
         Observer {
@@ -285,7 +273,7 @@ impl<C: Calls> Observer<C> {
     }
 
     /// Waits for the next leader, or for a new value of the current leader.
-    pub async fn next(&mut self) -> std::result::Result<RangeResponse, C::Error> {
+    pub async fn next(&mut self) -> Result<RangeResponse, C::Error> {
         loop {
             let Some(events) = &mut self.leader else {
                 return self.first().await;
@@ -308,7 +296,7 @@ impl<C: Calls> Observer<C> {
     }
 
     /// Waits until the queue has a key, and starts watching the oldest one.
-    async fn first(&mut self) -> std::result::Result<RangeResponse, C::Error> {
+    async fn first(&mut self) -> Result<RangeResponse, C::Error> {
         loop {
             let response = self.calls.range(oldest(&self.prefix)).await?;
             let header = response.header;

@@ -24,13 +24,9 @@ const REVISION_AT: Method<RevisionAtRequest, RevisionAtResponse> =
 
 /// Reads, writes and compacts keys.
 #[derive(Clone)]
-pub struct Kv(Client);
+pub struct Kv(pub(super) Client);
 
 impl Kv {
-    pub(super) fn new(client: Client) -> Kv {
-        Kv(client)
-    }
-
     pub async fn range(&self, mut request: RangeRequest) -> Result<RangeResponse> {
         let namespace = &self.0.namespace;
         namespace.prefix_range(&mut request.key, &mut request.range_end);

@@ -43,13 +43,9 @@ const QUEUED_RENEWALS: usize = 1;
 
 /// Grants, revokes and renews leases.
 #[derive(Clone)]
-pub struct Lease(Client);
+pub struct Lease(pub(super) Client);
 
 impl Lease {
-    pub(super) fn new(client: Client) -> Lease {
-        Lease(client)
-    }
-
     pub async fn grant(&self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
         self.0.unary(&GRANT, &request).await
     }

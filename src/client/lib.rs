@@ -68,7 +68,7 @@ use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataValue};
 pub use watch::{Inbox, MAX_UNREAD_BYTES, MAX_UNREAD_RESPONSES, Output, Watch, Watcher};
 
-pub type Result<T> = std::result::Result<T, Error>;
+pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Default HTTP/2 stream window, in bytes. It is large enough that round trips do not slow down a large range response.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -265,7 +265,7 @@ impl Client {
     }
 
     pub fn kv(&self) -> Kv {
-        Kv::new(self.clone())
+        Kv(self.clone())
     }
 
     /// Opens a watch stream. All watchers created from the returned value share the stream.
@@ -280,23 +280,23 @@ impl Client {
     }
 
     pub fn lease(&self) -> Lease {
-        Lease::new(self.clone())
+        Lease(self.clone())
     }
 
     pub fn cluster(&self) -> Cluster {
-        Cluster::new(self.clone())
+        Cluster(self.clone())
     }
 
     pub fn maintenance(&self) -> Maintenance {
-        Maintenance::new(self.clone())
+        Maintenance(self.clone())
     }
 
     pub fn auth(&self) -> Auth {
-        Auth::new(self.clone())
+        Auth(self.clone())
     }
 
     pub fn locks(&self) -> Locks {
-        Locks::new(self.clone())
+        Locks(self.clone())
     }
 
     async fn unary<Q, R>(&self, method: &Method<Q, R>, request: &Q) -> Result<R>

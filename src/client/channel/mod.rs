@@ -70,10 +70,7 @@ impl Channel {
                 "gRPC message recv limit ({max_receive} bytes) must be greater than send limit ({max_send} bytes)"
             )));
         }
-        let token = match &config.token {
-            Some(token) => Some(header(token)?),
-            None => None,
-        };
+        let token = config.token.as_deref().map(header).transpose()?;
         let changed = Arc::new(watch::Sender::new(()));
         // Shuffle to spread the load: the first endpoint gets the first call, and many clients send only one.
         fastrand::shuffle(&mut endpoints);

@@ -58,7 +58,7 @@ impl Watch {
     /// Starts a watcher without waiting for the server.
     pub fn start(&self, request: WatchCreateRequest) -> Result<Watcher> {
         let (output, responses) = Output::new(MAX_UNREAD_RESPONSES, MAX_UNREAD_BYTES);
-        let name = self.add(request, output)?;
+        let name = self.feed(request, output)?;
         Ok(Watcher {
             name,
             responses,
@@ -70,15 +70,6 @@ impl Watch {
     /// Starts a watcher that sends its responses to `output`, which other watchers may share. Returns the watcher's ID.
     /// The watcher runs until it is removed or the stream ends.
     pub fn feed(&self, request: WatchCreateRequest, output: Output) -> Result<i64> {
-        self.add(request, output)
-    }
-
-    /// Cancels a watcher that [`Watch::feed`] started. Responses that are already queued may still arrive.
-    pub fn remove(&self, watcher: i64) {
-        let _ = self.control.send(Control::Remove(watcher));
-    }
-
-    fn add(&self, request: WatchCreateRequest, output: Output) -> Result<i64> {
         let name = self.watchers.fetch_add(1, Ordering::Relaxed);
         let create = Control::Create {
             name,
@@ -87,6 +78,11 @@ impl Watch {
         };
         self.control.send(create).map_err(|_| Error::Canceled)?;
         Ok(name)
+    }
+
+    /// Cancels a watcher that [`Watch::feed`] started. Responses that are already queued may still arrive.
+    pub fn remove(&self, watcher: i64) {
+        let _ = self.control.send(Control::Remove(watcher));
     }
 
     /// Requests a progress notification. Every watcher receives it once all watchers are synced.

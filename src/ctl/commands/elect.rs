@@ -42,7 +42,7 @@ impl Elect {
 
 async fn observe(name: &[u8], context: &mut Context) -> Result<(), Failure> {
     let client = context.client_without_timeout().await?;
-    let mut observer = Observer::new(&client, name);
+    let mut observer = Observer::of(client.clone(), name);
     let mut stop = StopSignals::new()?;
     loop {
         tokio::select! {
