@@ -3,9 +3,8 @@
 use kv_api::etcdserverpb::*;
 use kv_api::kvpb::{FollowRequest, FollowResponse};
 use kv_api::v3lockpb::*;
-use kv_net::rpc;
+use kv_net::rpc::Method;
 
-use crate::channel::Method;
 use crate::{Client, Responses, Result};
 
 macro_rules! calls {
@@ -17,9 +16,7 @@ macro_rules! calls {
         impl $group {
             $(
                 pub async fn $call(&self, request: $request) -> Result<$response> {
-                    const METHOD: Method<$request, $response> =
-                        Method::of(rpc::Method::$rpc);
-                    self.0.unary(&METHOD, &request).await
+                    self.0.unary(Method::$rpc, &request).await
                 }
             )*
         }
@@ -55,13 +52,12 @@ impl Maintenance {
         &self,
         format: Option<&'static str>,
     ) -> Result<Responses<SnapshotResponse>> {
-        const METHOD: Method<SnapshotRequest, SnapshotResponse> = Method::of(rpc::Method::Snapshot);
         let client = &self.0;
         let mut options = client.call_options();
         options.snapshot_format = format;
         client
             .channel
-            .server_stream(&METHOD, SnapshotRequest {}, options)
+            .server_stream(Method::Snapshot, SnapshotRequest {}, options)
             .await
     }
 }

@@ -1,10 +1,15 @@
 //! The subset of the OpenTelemetry protocol (OTLP) that is needed to export spans to a collector.
 
-use crate::channel::Method;
+use kv_net::rpc::RetryPolicy;
+
+use crate::channel::Route;
 use crate::{Client, Result};
 
-const EXPORT: Method<Export, Exported> =
-    Method::foreign("/opentelemetry.proto.collector.trace.v1.TraceService/Export");
+/// This method is outside the etcd API. It is treated as not idempotent.
+const EXPORT: Route = Route {
+    path: "/opentelemetry.proto.collector.trace.v1.TraceService/Export",
+    repeats: RetryPolicy::Once,
+};
 
 /// The collector's response. Its fields are ignored.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -131,6 +136,6 @@ impl Attribute {
 impl Client {
     /// Sends spans to the collector that this client is connected to.
     pub async fn export(&self, request: &Export) -> Result<()> {
-        self.unary(&EXPORT, request).await.map(drop)
+        self.unary::<Exported>(EXPORT, request).await.map(drop)
     }
 }

@@ -5,22 +5,9 @@ use kv_api::etcdserverpb::{
     PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
 use kv_api::kvpb::{OriginsRequest, OriginsResponse, RevisionAtRequest, RevisionAtResponse};
-use kv_net::rpc;
+use kv_net::rpc::Method;
 
-use crate::channel::Method;
-use crate::{Client, Result};
-
-const RANGE: Method<RangeRequest, RangeResponse> = Method::of(rpc::Method::Range);
-const RANGE_STREAM: Method<RangeRequest, RangeStreamResponse> =
-    Method::of(rpc::Method::RangeStream);
-const PUT: Method<PutRequest, PutResponse> = Method::of(rpc::Method::Put);
-const DELETE: Method<DeleteRangeRequest, DeleteRangeResponse> =
-    Method::of(rpc::Method::DeleteRange);
-const TXN: Method<TxnRequest, TxnResponse> = Method::of(rpc::Method::Txn);
-const COMPACT: Method<CompactionRequest, CompactionResponse> = Method::of(rpc::Method::Compact);
-const ORIGINS: Method<OriginsRequest, OriginsResponse> = Method::of(rpc::Method::Origins);
-const REVISION_AT: Method<RevisionAtRequest, RevisionAtResponse> =
-    Method::of(rpc::Method::RevisionAt);
+use crate::{Client, Responses, Result};
 
 /// Reads, writes and compacts keys.
 #[derive(Clone)]
@@ -30,7 +17,7 @@ impl Kv {
     pub async fn range(&self, mut request: RangeRequest) -> Result<RangeResponse> {
         let namespace = &self.0.namespace;
         namespace.prefix_range(&mut request.key, &mut request.range_end);
-        let mut response = self.0.unary(&RANGE, &request).await?;
+        let mut response: RangeResponse = self.0.unary(Method::Range, &request).await?;
         namespace.strip_all(&mut response.kvs);
         Ok(response)
     }
@@ -39,8 +26,8 @@ impl Kv {
     pub async fn range_stream(&self, mut request: RangeRequest) -> Result<RangeResponse> {
         let namespace = &self.0.namespace;
         namespace.prefix_range(&mut request.key, &mut request.range_end);
-        let mut pieces = (self.0.channel)
-            .server_stream(&RANGE_STREAM, request, self.0.call_options())
+        let mut pieces: Responses<RangeStreamResponse> = (self.0.channel)
+            .server_stream(Method::RangeStream, request, self.0.call_options())
             .await?;
         let mut whole = RangeResponse::default();
         while let Some(piece) = pieces.next().await? {
@@ -57,7 +44,7 @@ impl Kv {
     pub async fn put(&self, mut request: PutRequest) -> Result<PutResponse> {
         let namespace = &self.0.namespace;
         namespace.prefix_key(&mut request.key);
-        let mut response = self.0.unary(&PUT, &request).await?;
+        let mut response: PutResponse = self.0.unary(Method::Put, &request).await?;
         namespace.strip_all(&mut response.prev_kv);
         Ok(response)
     }
@@ -65,7 +52,7 @@ impl Kv {
     pub async fn delete(&self, mut request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
         let namespace = &self.0.namespace;
         namespace.prefix_range(&mut request.key, &mut request.range_end);
-        let mut response = self.0.unary(&DELETE, &request).await?;
+        let mut response: DeleteRangeResponse = self.0.unary(Method::DeleteRange, &request).await?;
         namespace.strip_all(&mut response.prev_kvs);
         Ok(response)
     }
@@ -73,13 +60,13 @@ impl Kv {
     pub async fn txn(&self, mut request: TxnRequest) -> Result<TxnResponse> {
         let namespace = &self.0.namespace;
         namespace.prefix_txn(&mut request);
-        let mut response = self.0.unary(&TXN, &request).await?;
+        let mut response: TxnResponse = self.0.unary(Method::Txn, &request).await?;
         namespace.strip_txn(&mut response);
         Ok(response)
     }
 
     pub async fn compact(&self, request: CompactionRequest) -> Result<CompactionResponse> {
-        self.0.unary(&COMPACT, &request).await
+        self.0.unary(Method::Compact, &request).await
     }
 }
 
@@ -89,10 +76,10 @@ impl Client {
         for change in &mut request.changes {
             self.namespace.prefix_key(&mut change.key);
         }
-        self.unary(&ORIGINS, &request).await
+        self.unary(Method::Origins, &request).await
     }
 
     pub async fn revision_at(&self, request: RevisionAtRequest) -> Result<RevisionAtResponse> {
-        self.unary(&REVISION_AT, &request).await
+        self.unary(Method::RevisionAt, &request).await
     }
 }

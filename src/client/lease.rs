@@ -10,7 +10,7 @@ use kv_api::etcdserverpb::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use kv_net::rpc;
+use kv_net::rpc::Method;
 use kv_runtime::task;
 use kv_runtime::task::Task;
 use tokio::sync::mpsc;
@@ -18,18 +18,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-use crate::channel::Method;
 use crate::{Client, Error, Result};
-
-const GRANT: Method<LeaseGrantRequest, LeaseGrantResponse> = Method::of(rpc::Method::LeaseGrant);
-const REVOKE: Method<LeaseRevokeRequest, LeaseRevokeResponse> =
-    Method::of(rpc::Method::LeaseRevoke);
-const TIME_TO_LIVE: Method<LeaseTimeToLiveRequest, LeaseTimeToLiveResponse> =
-    Method::of(rpc::Method::LeaseTimeToLive);
-const LEASES: Method<LeaseLeasesRequest, LeaseLeasesResponse> =
-    Method::of(rpc::Method::LeaseLeases);
-const KEEP_ALIVE: Method<LeaseKeepAliveRequest, LeaseKeepAliveResponse> =
-    Method::of(rpc::Method::LeaseKeepAlive);
 
 /// The pause before a broken keep-alive stream is opened again.
 const REOPEN_AFTER: Duration = Duration::from_millis(500);
@@ -47,24 +36,27 @@ pub struct Lease(pub(super) Client);
 
 impl Lease {
     pub async fn grant(&self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
-        self.0.unary(&GRANT, &request).await
+        self.0.unary(Method::LeaseGrant, &request).await
     }
 
     pub async fn revoke(&self, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
-        self.0.unary(&REVOKE, &request).await
+        self.0.unary(Method::LeaseRevoke, &request).await
     }
 
     pub async fn time_to_live(
         &self,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse> {
-        let mut response = self.0.unary(&TIME_TO_LIVE, &request).await?;
+        let mut response: LeaseTimeToLiveResponse =
+            self.0.unary(Method::LeaseTimeToLive, &request).await?;
         self.0.namespace.strip_lease_keys(&mut response.keys);
         Ok(response)
     }
 
     pub async fn list(&self) -> Result<LeaseLeasesResponse> {
-        self.0.unary(&LEASES, &LeaseLeasesRequest {}).await
+        self.0
+            .unary(Method::LeaseLeases, &LeaseLeasesRequest {})
+            .await
     }
 
     /// Renews a lease once. Fails with [`ApiError::LeaseNotFound`] if the lease no longer exists.
@@ -97,14 +89,18 @@ impl Lease {
     ) -> BoxStream<'static, Result<LeaseKeepAliveResponse>> {
         let (channel, options) = (self.0.channel.clone(), self.0.stream_options());
         // Return without waiting for the stream to open: the server may respond only after the first request.
-        let opening = async move { channel.stream(&KEEP_ALIVE, requests, options).await };
+        let opening = async move {
+            channel
+                .stream(Method::LeaseKeepAlive, requests, options)
+                .await
+        };
         Box::pin(opening.try_flatten_stream())
     }
 
     async fn renew(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
         let request = LeaseKeepAliveRequest { id };
         let mut answers = (self.0.channel)
-            .server_stream(&KEEP_ALIVE, request, self.0.stream_options())
+            .server_stream(Method::LeaseKeepAlive, request, self.0.stream_options())
             .await?;
         answers.next().await?.ok_or_else(closed)
     }
@@ -172,11 +168,14 @@ impl Renewer {
         let (requests, queue) = mpsc::channel(QUEUED_RENEWALS);
         requests.send(request).await.map_err(|_| closed())?;
         let (queue, options) = (ReceiverStream::new(queue), self.client.stream_options());
-        let opening = self.client.channel.stream(&KEEP_ALIVE, queue, options);
+        let opening = self
+            .client
+            .channel
+            .stream(Method::LeaseKeepAlive, queue, options);
         let mut answers = self.before_expiry(opening).await?;
         loop {
             let answer = self.before_expiry(answers.next()).await?;
-            let answer = answer.ok_or_else(closed)?;
+            let answer: LeaseKeepAliveResponse = answer.ok_or_else(closed)?;
             if answer.ttl <= 0 {
                 return Ok(());
             }

@@ -48,7 +48,7 @@ use std::time::Duration;
 
 pub use admin::Auth;
 use admin::{Cluster, Locks, Maintenance};
-use channel::{CallOptions, Channel, Method};
+use channel::{CallOptions, Channel, Route};
 pub use codec::Responses;
 pub use concurrency::{Observer, QueueEntry, Session};
 pub use discovery::discover;
@@ -63,6 +63,7 @@ use lease::{KeepAlive, Lease};
 pub use metrics::Metrics;
 use namespace::Namespace;
 pub use namespace::prefix_end;
+use prost::Message;
 pub use relay::Relayed;
 use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -299,11 +300,11 @@ impl Client {
         Locks(self.clone())
     }
 
-    async fn unary<Q, R>(&self, method: &Method<Q, R>, request: &Q) -> Result<R>
-    where
-        Q: prost::Message,
-        R: prost::Message + Default + 'static,
-    {
+    async fn unary<R: Message + Default>(
+        &self,
+        method: impl Into<Route>,
+        request: &impl Message,
+    ) -> Result<R> {
         self.channel
             .unary(method, request, self.call_options())
             .await

@@ -5,7 +5,6 @@
 //!
 //! Only encoding and decoding are generic. The rest takes bytes and returns boxed futures, so it is compiled once.
 
-use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,11 +14,12 @@ use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use http::uri::PathAndQuery;
 use kv_api::error::{ApiError, Detailed};
-use kv_api::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use kv_api::etcdserverpb::AuthenticateResponse;
 use kv_base::release::CLUSTER_VERSION;
-use kv_net::rpc::RetryPolicy;
-use kv_net::{Address, rpc};
+use kv_net::Address;
+use kv_net::rpc::{Method, RetryPolicy};
 use kv_runtime::task::Boxed;
+use prost::Message;
 use tokio::time::Instant;
 use tokio_stream::Stream;
 use tonic::client::Grpc;
@@ -39,31 +39,18 @@ const MAX_ATTEMPTS: usize = 100;
 /// Pause between retries. With several endpoints, the client first tries a majority of them without a pause.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
-const AUTHENTICATE: Method<AuthenticateRequest, AuthenticateResponse> =
-    Method::of(rpc::Method::Authenticate);
-
-/// One RPC, with its message types.
-pub(crate) struct Method<Q, R>(Route, PhantomData<fn(Q) -> R>);
-
-impl<Q, R> Method<Q, R> {
-    /// Describes a method of the etcd API, using the table in [`rpc::Method`].
-    pub(crate) const fn of(method: rpc::Method) -> Method<Q, R> {
-        let (path, repeats) = (method.path(), method.repeats());
-        Method(Route { path, repeats }, PhantomData)
-    }
-
-    /// Describes a method outside the etcd API. It is treated as not idempotent.
-    pub(crate) const fn foreign(path: &'static str) -> Method<Q, R> {
-        let repeats = RetryPolicy::Once;
-        Method(Route { path, repeats }, PhantomData)
-    }
-}
-
 /// The path of an RPC, whether it can be retried, and which member should handle it.
 #[derive(Clone, Copy)]
-struct Route {
-    path: &'static str,
-    repeats: RetryPolicy,
+pub(crate) struct Route {
+    pub(crate) path: &'static str,
+    pub(crate) repeats: RetryPolicy,
+}
+
+impl From<Method> for Route {
+    fn from(method: Method) -> Route {
+        let (path, repeats) = (method.path(), method.repeats());
+        Route { path, repeats }
+    }
 }
 
 impl Route {
@@ -93,18 +80,14 @@ pub(crate) struct CallOptions {
 
 impl Channel {
     /// Sends a unary call, and retries it until the deadline.
-    pub(crate) async fn unary<Q, R>(
+    pub(crate) async fn unary<R: Message + Default>(
         &self,
-        method: &Method<Q, R>,
-        request: &Q,
+        method: impl Into<Route>,
+        request: &impl Message,
         options: CallOptions,
-    ) -> Result<R, Error>
-    where
-        Q: prost::Message,
-        R: prost::Message + Default + 'static,
-    {
+    ) -> Result<R, Error> {
         let message = Bytes::from(request.encode_to_vec());
-        Ok(decode(self.call(method.0, message, options).await?)?)
+        Ok(decode(self.call(method.into(), message, options).await?)?)
     }
 
     fn call(
@@ -183,20 +166,16 @@ impl Channel {
     }
 
     /// Sends a unary call on the given connection, without retries.
-    pub(crate) async fn send_once<Q, R>(
+    pub(crate) async fn send_once<R: Message + Default>(
         &self,
         connection: Connection,
-        method: &Method<Q, R>,
-        request: &Q,
+        method: Method,
+        request: &impl Message,
         options: &CallOptions,
-    ) -> Result<R, Status>
-    where
-        Q: prost::Message,
-        R: prost::Message + Default + 'static,
-    {
+    ) -> Result<R, Status> {
         let message = Bytes::from(request.encode_to_vec());
         decode(
-            self.send(connection, method.0.path, message, options)
+            self.send(connection, method.path(), message, options)
                 .await?,
         )
     }
@@ -220,19 +199,15 @@ impl Channel {
     ///
     /// A server may send its headers only after the first request. So `requests` must not wait for this function to
     /// return.
-    pub(crate) async fn stream<Q, R>(
+    pub(crate) async fn stream<R: Message + Default>(
         &self,
-        method: &Method<Q, R>,
-        requests: impl Stream<Item = Q> + Send + 'static,
+        method: Method,
+        requests: impl Stream<Item = impl Message + 'static> + Send + 'static,
         options: CallOptions,
-    ) -> Result<Responses<R>, Error>
-    where
-        Q: prost::Message,
-        R: prost::Message + Default + 'static,
-    {
+    ) -> Result<Responses<R>, Error> {
         let requests = requests.map(|message| Bytes::from(message.encode_to_vec()));
         let (stream, failover) = self
-            .open_stream(method.0, requests.boxed(), options)
+            .open_stream(method.into(), requests.boxed(), options)
             .await?;
         Ok(Responses::new(stream, failover))
     }
@@ -269,16 +244,12 @@ impl Channel {
     }
 
     /// Opens a server-streaming call. The client applies the deadline only to opening the stream.
-    pub(crate) async fn server_stream<Q, R>(
+    pub(crate) async fn server_stream<R: Message + Default>(
         &self,
-        method: &Method<Q, R>,
-        request: Q,
+        method: Method,
+        request: impl Message + 'static,
         options: CallOptions,
-    ) -> Result<Responses<R>, Error>
-    where
-        Q: prost::Message + Clone + 'static,
-        R: prost::Message + Default + 'static,
-    {
+    ) -> Result<Responses<R>, Error> {
         let deadline = options.deadline;
         let open = self.stream(method, tokio_stream::once(request), options);
         until(deadline, open).await
@@ -331,7 +302,7 @@ impl Channel {
         let Some(credentials) = &self.credentials else {
             return Ok(());
         };
-        match self.unary(&AUTHENTICATE, credentials, options).await {
+        match self.unary(Method::Authenticate, credentials, options).await {
             Ok(AuthenticateResponse { token, .. }) => {
                 *self.token.write() = Some(header(&token)?);
                 Ok(())

@@ -23,7 +23,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tracing::info;
 
 use self::calls::header;
-pub(super) use self::calls::{CallOptions, Method, RETRY_PAUSE};
+pub(super) use self::calls::{CallOptions, RETRY_PAUSE, Route};
 use crate::Config;
 use crate::endpoint::{Connection, Endpoint, Problem};
 use crate::error::Error;

@@ -6,19 +6,17 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
-use kv_net::rpc;
+use kv_net::rpc::Method;
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::Channel;
-use super::calls::{CallOptions, Method};
+use super::calls::CallOptions;
 use crate::endpoint::Connection;
 use crate::ranking::{Health, PROBE_INTERVAL, Probe, Ranking, Ranks, compare};
 
 /// A server that does not answer a probe within this time counts as unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-
-const STATUS: Method<StatusRequest, StatusResponse> = Method::of(rpc::Method::Status);
 
 /// Probes and ranks the servers periodically, until the channel is dropped.
 pub(super) async fn run(channel: Weak<Channel>) {
@@ -76,7 +74,7 @@ async fn probe(channel: &Channel, ranking: &Ranking, connection: Connection) -> 
         ..CallOptions::default()
     };
     let request = StatusRequest {};
-    let answer = channel.send_once(connection, &STATUS, &request, &options);
+    let answer = channel.send_once(connection, Method::Status, &request, &options);
     let (health, leader_term) = match tokio::time::timeout(PROBE_TIMEOUT, answer).await {
         Ok(Ok(status)) => read(&status),
         Ok(Err(status)) if is_refusal(&status) => (Health::Healthy, None),

@@ -14,7 +14,7 @@ use kv_api::etcdserverpb::watch_request::RequestUnion;
 use kv_api::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
-use kv_net::rpc;
+use kv_net::rpc::Method;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_stream::Stream;
@@ -22,10 +22,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Code;
 
 use super::Output;
-use crate::channel::Method;
 use crate::{Client, Error, Result};
-
-const WATCH: Method<WatchRequest, WatchResponse> = Method::of(rpc::Method::Watch);
 
 /// Interval of the task's own progress requests, which advance the revision of idle watchers.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
@@ -185,7 +182,7 @@ impl Session {
         }
         let (channel, options) = (self.client.channel.clone(), self.client.stream_options());
         let queue = UnboundedReceiverStream::new(queue);
-        let opening = async move { channel.stream(&WATCH, queue, options).await };
+        let opening = async move { channel.stream(Method::Watch, queue, options).await };
         Box::pin(opening.try_flatten_stream())
     }
 
