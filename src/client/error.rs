@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use kv_api::error::{ApiError, Detailed, Unlisted, is_size_limit, received_status};
+use kv_api::error::{ApiError, CODE_NAMES, Detailed, Unlisted, is_size_limit, received_status};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -80,7 +80,7 @@ impl Error {
 
     /// Formats the error as Go prints a raw gRPC status.
     pub fn status_text(&self) -> String {
-        let code = code_name(self.code());
+        let code = CODE_NAMES[self.code() as usize];
         format!("rpc error: code = {code} desc = {}", self.message())
     }
 }
@@ -127,29 +127,6 @@ impl From<Detailed> for Error {
 impl From<Error> for Status {
     fn from(error: Error) -> Status {
         received_status(error.code(), error.message())
-    }
-}
-
-/// The name of a gRPC code in Go.
-fn code_name(code: Code) -> &'static str {
-    match code {
-        Code::Ok => "OK",
-        Code::Cancelled => "Canceled",
-        Code::Unknown => "Unknown",
-        Code::InvalidArgument => "InvalidArgument",
-        Code::DeadlineExceeded => "DeadlineExceeded",
-        Code::NotFound => "NotFound",
-        Code::AlreadyExists => "AlreadyExists",
-        Code::PermissionDenied => "PermissionDenied",
-        Code::ResourceExhausted => "ResourceExhausted",
-        Code::FailedPrecondition => "FailedPrecondition",
-        Code::Aborted => "Aborted",
-        Code::OutOfRange => "OutOfRange",
-        Code::Unimplemented => "Unimplemented",
-        Code::Internal => "Internal",
-        Code::Unavailable => "Unavailable",
-        Code::DataLoss => "DataLoss",
-        Code::Unauthenticated => "Unauthenticated",
     }
 }
 

@@ -14,6 +14,27 @@ pub use catalogue::{
 use kv_base::Fault;
 use tonic::{Code, Status};
 
+/// The names of the gRPC status codes as Go prints them, indexed by code.
+pub const CODE_NAMES: [&str; 17] = [
+    "OK",
+    "Canceled",
+    "Unknown",
+    "InvalidArgument",
+    "DeadlineExceeded",
+    "NotFound",
+    "AlreadyExists",
+    "PermissionDenied",
+    "ResourceExhausted",
+    "FailedPrecondition",
+    "Aborted",
+    "OutOfRange",
+    "Unimplemented",
+    "Internal",
+    "Unavailable",
+    "DataLoss",
+    "Unauthenticated",
+];
+
 /// The error of a request.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

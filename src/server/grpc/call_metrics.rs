@@ -14,7 +14,7 @@ use http::HeaderMap;
 use http_body::{Body as _, Frame};
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
-use kv_api::error::ApiError;
+use kv_api::error::{ApiError, CODE_NAMES};
 use kv_api::etcdserverpb::RangeRequest;
 use kv_base::{metrics, text};
 use kv_net::flow::Charge;
@@ -28,27 +28,6 @@ use tracing::{debug, warn};
 use super::super::traces::OpenSpan;
 use crate::call::Call;
 use crate::member::Member;
-
-/// The names of the gRPC status codes in Prometheus metrics, indexed by code.
-const CODES: [&str; 17] = [
-    "OK",
-    "Canceled",
-    "Unknown",
-    "InvalidArgument",
-    "DeadlineExceeded",
-    "NotFound",
-    "AlreadyExists",
-    "PermissionDenied",
-    "ResourceExhausted",
-    "FailedPrecondition",
-    "Aborted",
-    "OutOfRange",
-    "Unimplemented",
-    "Internal",
-    "Unavailable",
-    "DataLoss",
-    "Unauthenticated",
-];
 
 fn label(shape: Shape) -> &'static str {
     match shape {
@@ -72,7 +51,7 @@ impl Counters {
     fn new(method: Method) -> Counters {
         let (shape, service, name) = (label(method.shape()), method.service(), method.name());
         let labels = [shape, service, name];
-        let handled = CODES
+        let handled = CODE_NAMES
             .iter()
             .map(|code| metrics::GRPC_HANDLED.with_label_values(&[shape, service, name, code]));
         let duration =
