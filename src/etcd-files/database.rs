@@ -311,12 +311,8 @@ impl Database {
     }
 
     /// Returns kv's tables for this database, without members. Call [`Database::read`] first, which verifies them.
-    pub fn view(&self) -> DatabaseView<'_> {
-        DatabaseView {
-            database: self,
-            small: self.small_tables(),
-            position: Mutex::new((None, self.records())),
-        }
+    pub fn view(&self) -> SequentialView<'_> {
+        SequentialView::new(self.small_tables(), || self.records())
     }
 
     /// Returns kv's tables without keys and members.
@@ -342,8 +338,7 @@ impl Database {
         let records = self
             .changes()
             .map(move |change| Ok(change?.record(&encoder)));
-        let records: Box<dyn Iterator<Item = _> + Send> = Box::new(records);
-        records.peekable()
+        Box::new(records)
     }
 }
 
@@ -450,17 +445,30 @@ impl History {
     }
 }
 
-type Records<'a> = Peekable<Box<dyn Iterator<Item = Result<Pair>> + Send + 'a>>;
+/// The pairs of the revisions table, in order.
+pub type Records<'a> = Box<dyn Iterator<Item = Result<Pair>> + Send + 'a>;
 
-/// The tables of a [`Database`], for sequential scans: reading an earlier revision restarts the scan.
-pub struct DatabaseView<'a> {
-    database: &'a Database,
+/// The tables of a file, for sequential scans: reading an earlier revision restarts the scan.
+pub struct SequentialView<'a> {
+    /// All tables except the revisions.
     small: Memory,
+    /// Starts to read the revisions from the file.
+    open: Box<dyn Fn() -> Records<'a> + Send + Sync + 'a>,
     /// The last key that was read, and the records after it. The lock is held during a scan.
-    position: Mutex<(Option<Bytes>, Records<'a>)>,
+    position: Mutex<(Option<Bytes>, Peekable<Records<'a>>)>,
 }
 
-impl View for DatabaseView<'_> {
+impl<'a> SequentialView<'a> {
+    pub fn new(small: Memory, open: impl Fn() -> Records<'a> + Send + Sync + 'a) -> Self {
+        SequentialView {
+            small,
+            position: Mutex::new((None, open().peekable())),
+            open: Box::new(open),
+        }
+    }
+}
+
+impl View for SequentialView<'_> {
     fn scan_page(
         &self,
         table: Table,
@@ -473,7 +481,7 @@ impl View for DatabaseView<'_> {
         }
         let (last, records) = &mut *self.position.lock();
         if last.take_if(|last| last[..] >= *from).is_some() {
-            *records = self.database.records();
+            *records = (self.open)().peekable();
         }
         let is_after = |(key, _): &Pair| to.is_some_and(|to| key[..] >= *to);
         let mut found = Vec::new();

@@ -8,15 +8,14 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest;
-use bytes::Bytes;
 use kv_api::snapshot::{DIGEST_BYTES, has_digest};
-use kv_base::tables::{Batch, Budget, Memory, Pair, Table, View, Write};
+use kv_base::tables::{Batch, Memory, Table, View, Write};
 use kv_base::{Fault, tables};
+use kv_etcd_files::database::{Records, SequentialView};
 use kv_etcd_files::export;
 use kv_state::machine::snapshot::{Export, Import, ReadError, Status};
 use kv_state::machine::{Machine, snapshot};
 use kv_state::mvcc::record::Record;
-use parking_lot::Mutex;
 
 pub(crate) type Sha = [u8; DIGEST_BYTES as usize];
 
@@ -81,7 +80,7 @@ impl Saved {
     }
 
     /// Verifies the snapshot, and returns a read-only view of its tables.
-    pub(crate) fn view(&self) -> Result<(SnapshotView<'_>, Status), ReadError> {
+    pub(crate) fn view(&self) -> Result<(SequentialView<'_>, Status), ReadError> {
         let small = Memory::new();
         let status = snapshot::read(&mut self.stream(), &mut |mut records: Batch| {
             records
@@ -90,12 +89,31 @@ impl Saved {
             small.commit(&records);
             Ok(())
         })?;
-        let view = SnapshotView {
-            saved: self,
-            small,
-            cursor: Mutex::new(Cursor::new(self)),
+        Ok((SequentialView::new(small, || self.records()), status))
+    }
+
+    /// Reads the revisions table from the file.
+    fn records(&self) -> Records<'_> {
+        let (mut stream, mut import, mut ahead) = (self.stream(), Import::new(), VecDeque::new());
+        let mut piece = vec![0; PIECE_BYTES];
+        let mut next = move || {
+            while ahead.is_empty() {
+                let read = stream.read(&mut piece);
+                let read = read.map_err(|error| Fault::io("read", &self.path, error))?;
+                if read == 0 {
+                    break;
+                }
+                for record in import.push(&piece[..read])?.writes {
+                    if let Write::Put { table, key, value } = record
+                        && table == Table::Revisions
+                    {
+                        ahead.push_back((key, value));
+                    }
+                }
+            }
+            Ok(ahead.pop_front())
         };
-        Ok((view, status))
+        Box::new(std::iter::from_fn(move || next().transpose()))
     }
 }
 
@@ -113,101 +131,6 @@ impl Read for Stream<'_> {
         let read = self.file.read_at(&mut buffer[..wanted], self.at)?;
         self.at += read as u64;
         Ok(read)
-    }
-}
-
-/// A view of a snapshot's tables. The revisions table is read from the file; the others are in memory.
-///
-/// Designed for sequential scans: reading an earlier revision restarts the scan.
-pub(crate) struct SnapshotView<'a> {
-    saved: &'a Saved,
-    small: Memory,
-    /// The read position in the file. The lock is held during a scan.
-    cursor: Mutex<Cursor<'a>>,
-}
-
-impl View for SnapshotView<'_> {
-    fn scan_page(
-        &self,
-        table: Table,
-        from: &[u8],
-        to: Option<&[u8]>,
-        mut budget: Budget,
-    ) -> tables::Result<Vec<Pair>> {
-        if table != Table::Revisions {
-            return self.small.scan_page(table, from, to, budget);
-        }
-        let mut cursor = self.cursor.lock();
-        if cursor.last.as_ref().is_some_and(|last| last[..] >= *from) {
-            *cursor = Cursor::new(self.saved);
-        }
-        let mut found = Vec::new();
-        while !budget.is_spent() {
-            let next = cursor.next(to);
-            match next.map_err(|error| self.saved.fault(error))? {
-                Some((key, value)) if key[..] >= *from => {
-                    budget.spend(&key, &value);
-                    found.push((key, value));
-                }
-                Some(_) => {}
-                None => break,
-            }
-        }
-        Ok(found)
-    }
-}
-
-impl Saved {
-    fn fault(&self, error: ReadError) -> Fault {
-        match error {
-            ReadError::Io(error) => Fault::io("read", &self.path, error),
-            ReadError::Fault(fault) => fault,
-        }
-    }
-}
-
-/// A position in the revisions table of a snapshot file.
-struct Cursor<'a> {
-    stream: Stream<'a>,
-    import: Import,
-    ahead: VecDeque<Pair>,
-    /// The key of the last record that the scan has returned.
-    last: Option<Bytes>,
-}
-
-impl<'a> Cursor<'a> {
-    fn new(saved: &'a Saved) -> Cursor<'a> {
-        Cursor {
-            stream: saved.stream(),
-            import: Import::new(),
-            ahead: VecDeque::new(),
-            last: None,
-        }
-    }
-
-    /// Returns the next key and value of the revisions table, if that key is less than `to`.
-    fn next(&mut self, to: Option<&[u8]>) -> Result<Option<Pair>, ReadError> {
-        let mut piece = Vec::new();
-        while self.ahead.is_empty() {
-            piece.resize(PIECE_BYTES, 0);
-            let read = self.stream.read(&mut piece)?;
-            if read == 0 {
-                return Ok(None);
-            }
-            for record in self.import.push(&piece[..read])?.writes {
-                if let Write::Put { table, key, value } = record
-                    && table == Table::Revisions
-                {
-                    self.ahead.push_back((key, value));
-                }
-            }
-        }
-        let inside = |(key, _): &mut Pair| to.is_none_or(|to| key[..] < *to);
-        let next = self.ahead.pop_front_if(inside);
-        if let Some((key, _)) = &next {
-            self.last = Some(key.clone());
-        }
-        Ok(next)
     }
 }
 
