@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use kv_api::kvpb::{FollowRecord, LeaseRecord, Origin};
+use kv_api::kvpb::{FollowRecord, Origin};
 use kv_api::mvccpb::KeyValue;
 use kv_client::{Config, Keys, Watcher, history};
 use prost::Message;
@@ -227,15 +227,11 @@ impl Feed {
             let new = changes(entry).filter(|kv| kv.lease != 0 && known.insert(kv.lease));
             first_uses.extend(new.map(|kv| (kv.lease, at)));
         }
-        let ttls = stream::iter(first_uses)
-            .map(async |(id, at)| Ok::<_, Error>((id, at, self.side.ttl(id).await?)));
-        let ttls: Vec<_> = ttls.buffer_unordered(LEASE_REQUESTS).try_collect().await?;
-        for (id, at, ttl) in ttls {
-            entries[at].leases.extend(ttl.map(|ttl| LeaseRecord {
-                id,
-                ttl,
-                ..LeaseRecord::default()
-            }));
+        let leases = stream::iter(first_uses)
+            .map(async |(id, at)| Ok::<_, Error>((at, self.side.lease(id).await?)));
+        let mut leases = leases.buffer_unordered(LEASE_REQUESTS);
+        while let Some((at, lease)) = leases.try_next().await? {
+            entries[at].leases.extend(lease);
         }
         Ok(())
     }

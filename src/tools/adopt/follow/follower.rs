@@ -391,7 +391,8 @@ impl Follower {
         for id in changes.iter().map(|kv| kv.lease).filter(|id| *id != 0) {
             if self.leases.insert(id) {
                 // If the source no longer has the lease, any TTL will do: later revisions delete its keys.
-                let ttl = self.source.ttl(id).await?.unwrap_or(PROVISIONAL_TTL);
+                let lease = self.source.lease(id).await?;
+                let ttl = lease.map_or(PROVISIONAL_TTL, |lease| lease.ttl);
                 replay::grant(&self.target, id, ttl).await?;
             }
         }
@@ -449,14 +450,7 @@ impl Follower {
         self.leases
             .retain(|id| ours.contains(id) && theirs.contains(id));
         let unknown = stream::iter(ours.difference(&self.leases).copied());
-        let found = unknown.map(async |id| {
-            let record = |ttl| LeaseRecord {
-                id,
-                ttl,
-                ..LeaseRecord::default()
-            };
-            Ok::<_, Stop>(source.ttl(id).await?.map(record))
-        });
+        let found = unknown.map(|id| source.lease(id));
         let found: Vec<_> = found.buffer_unordered(LEASE_REQUESTS).try_collect().await?;
         let granted: Vec<LeaseRecord> = found.into_iter().flatten().collect();
         let revoked: Vec<i64> = theirs.difference(&ours).copied().collect();

@@ -10,6 +10,7 @@ use kv_api::etcdserverpb::{
     AlarmRequest, AlarmType, LeaseTimeToLiveRequest, RangeRequest, RangeResponse,
 };
 use kv_api::fence::Fence;
+use kv_api::kvpb::LeaseRecord;
 use kv_client::{Client, Config, Endpoint, Keys};
 use tonic::Code;
 
@@ -185,11 +186,15 @@ impl Side {
         Ok(listed.leases.iter().map(|lease| lease.id).collect())
     }
 
-    /// The TTL with which a lease was granted; `None` if it does not exist.
-    pub(crate) async fn ttl(&self, id: i64) -> Result<Option<i64>> {
+    /// Returns a lease with its granted TTL, or `None` if it does not exist.
+    pub(crate) async fn lease(&self, id: i64) -> Result<Option<LeaseRecord>> {
         let request = LeaseTimeToLiveRequest { id, keys: false };
         let lease = self.check(self.client.lease().time_to_live(request).await)?;
-        Ok(Some(lease.granted_ttl).filter(|ttl| *ttl > 0))
+        Ok((lease.granted_ttl > 0).then(|| LeaseRecord {
+            id,
+            ttl: lease.granted_ttl,
+            ..LeaseRecord::default()
+        }))
     }
 
     /// Returns the cluster's fences: the CORRUPT alarms with which a migration blocks writes. Fails if it has a real
