@@ -1,11 +1,12 @@
 //! `bench lease-keepalive`: each client repeatedly renews its own lease.
 
+use futures_util::TryFutureExt;
 use kv_api::etcdserverpb::LeaseGrantRequest;
 use kv_cli::failure::Failure;
 use kv_cli::voice;
 
 use super::flags::Global;
-use super::load::Run;
+use super::load;
 use super::report::Outcome;
 
 const TTL: i64 = 100;
@@ -32,14 +33,11 @@ impl LeaseKeepalive {
                 .await?;
             leases.push((client.lease(), granted.id));
         }
-        let (run, [recorder]) = Run::begin(global, ["lease-keepalive"]).await?;
         let plan = global.plan(self.total, self.rate);
-        run.drive(plan, leases.len(), |job| {
-            let (client, lease) = &leases[job.worker % leases.len()];
-            let recorder = &recorder;
-            async move { recorder.ended(job.due, &client.keep_alive_once(*lease).await) }
+        load::run(global, "lease-keepalive", &leases, plan, |lease, _| {
+            let (client, id) = lease;
+            client.keep_alive_once(*id).map_ok(drop)
         })
-        .await;
-        Ok(run.end().await)
+        .await
     }
 }

@@ -9,7 +9,7 @@ use kv_cli::failure::Failure;
 use kv_cli::progress;
 use kv_cli::terminal::Terminal;
 use kv_cli::voice::Voice;
-use kv_client::{Client, Error};
+use kv_client::Error;
 use kv_runtime::task;
 use kv_runtime::task::Task;
 use parking_lot::Mutex;
@@ -55,21 +55,20 @@ impl<const KINDS: usize> Shares<KINDS> {
 }
 
 /// Runs and measures a load with one request type on all clients.
-pub(crate) async fn run<F, Fut>(
+pub(crate) async fn run<'a, C, Fut>(
     global: &Global,
     name: &str,
-    clients: &[Client],
+    clients: &'a [C],
     plan: Plan,
-    request: F,
+    request: impl Fn(&'a C, u64) -> Fut,
 ) -> Result<Outcome, Failure>
 where
-    F: Fn(Client, u64) -> Fut,
     Fut: Future<Output = Result<(), Error>>,
 {
     let (run, [recorder]) = Run::begin(global, [name]).await?;
     let recorder = &recorder;
     run.drive(plan, clients.len(), |job| {
-        let answer = request(clients[job.worker % clients.len()].clone(), job.n);
+        let answer = request(&clients[job.worker % clients.len()], job.n);
         async move { recorder.ended(job.due, &answer.await) }
     })
     .await;

@@ -130,7 +130,7 @@ impl Range {
 }
 
 /// Reads a whole range page by page at the revision of the first page.
-async fn pages(client: Client, mut request: RangeRequest) -> Result<(), Error> {
+async fn pages(client: &Client, mut request: RangeRequest) -> Result<(), Error> {
     loop {
         let reply = client.kv().range(request.clone()).await?;
         if request.revision == 0 {

@@ -12,7 +12,7 @@ use kv_client::{Client, QueueEntry, Session};
 
 use super::flags::Global;
 use super::keys::{key, random_bytes};
-use super::load::Run;
+use super::load;
 use super::report::Outcome;
 use super::txn::put;
 
@@ -136,17 +136,10 @@ impl Stm {
         // With a lock, force a closed loop: each client's lock serves one transaction at a time, so the client must
         // wait for each response.
         plan.is_open &= self.stm_locker == "stm";
-        let (run, [recorder]) = Run::begin(global, ["stm"]).await?;
-        run.drive(plan, clients.len(), |job| {
-            let (client, lock) = &clients[job.worker % clients.len()];
-            let (recorder, stm) = (&recorder, &self);
-            async move {
-                let done = lock.around(client, || stm.apply(client, isolation)).await;
-                recorder.ended(job.due, &done);
-            }
-        })
-        .await;
-        let outcome = run.end().await;
+        let measured = load::run(global, "stm", &clients, plan, |(client, lock), _| {
+            lock.around(client, self.apply(client, isolation))
+        });
+        let outcome = measured.await?;
         for (_, lock) in clients {
             if let Lock::Client(session) | Lock::Rpc(session) = lock {
                 session.close().await;
@@ -195,20 +188,17 @@ impl Stm {
 
 impl Lock {
     /// Runs `work` while holding the lock.
-    async fn around<Fut>(
+    async fn around(
         &self,
         client: &Client,
-        work: impl FnOnce() -> Fut,
-    ) -> kv_client::Result<()>
-    where
-        Fut: Future<Output = kv_client::Result<()>>,
-    {
+        work: impl Future<Output = kv_client::Result<()>>,
+    ) -> kv_client::Result<()> {
         match self {
-            Lock::Nothing => work().await,
+            Lock::Nothing => work.await,
             Lock::Client(session) => {
                 let mut turn = QueueEntry::queue(session, LOCK, b"").await?;
                 turn.wait_until_first().await?;
-                let done = work().await;
+                let done = work.await;
                 turn.leave().await?;
                 done
             }
@@ -218,7 +208,7 @@ impl Lock {
                     lease: session.lease(),
                 };
                 let key = client.locks().lock(request).await?.key;
-                let done = work().await;
+                let done = work.await;
                 client.locks().unlock(UnlockRequest { key }).await?;
                 done
             }
