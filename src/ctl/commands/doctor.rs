@@ -5,7 +5,7 @@ use kv_cli::failure::{Exit, Failure};
 use kv_cli::format::Format;
 use kv_cli::terminal::{Colour, Terminal};
 use kv_cli::{progress, terminal};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::context::Context;
 use crate::doctor;
@@ -129,18 +129,6 @@ impl Render for Report {
     }
 
     fn json(&self, _: JsonStyle) -> Value {
-        let finding = |(name, finding): &(&str, Finding)| {
-            json!({
-                "condition": name,
-                "level": finding.level.name(),
-                "problem": finding.problem,
-                "evidence": finding.evidence,
-                "fix": finding.fix,
-            })
-        };
-        json!({
-            "summary": self.cluster.summary(),
-            "findings": Value::from_iter(self.findings.iter().map(finding)),
-        })
+        crate::doctor::to_json(&self.cluster, &self.findings)
     }
 }

@@ -51,17 +51,7 @@ async fn query(call: &Call, ask: impl AsyncFn(&Config) -> Cluster) -> Result<(Cl
 }
 
 fn report(cluster: &Cluster) -> Value {
-    let (findings, summary) = (doctor::examine(cluster), cluster.summary());
-    let findings = findings.iter().map(|(name, finding)| {
-        json!({
-            "condition": name,
-            "level": finding.level.name(),
-            "problem": finding.problem,
-            "evidence": finding.evidence,
-            "fix": finding.fix,
-        })
-    });
-    json!({ "summary": summary, "findings": Vec::from_iter(findings) })
+    doctor::to_json(cluster, &doctor::examine(cluster))
 }
 
 pub(crate) async fn list(call: &Call) -> Result<Value> {

@@ -14,4 +14,4 @@ pub use cluster::{Cluster, peer_objection};
 pub(crate) use cluster::{Node, logged_in, probe};
 pub(crate) use explain::explain;
 pub(crate) use load::Load;
-pub(crate) use rules::{Finding, Level, examine};
+pub(crate) use rules::{Finding, Level, examine, to_json};

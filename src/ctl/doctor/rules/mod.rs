@@ -14,6 +14,7 @@ mod tests;
 use std::time::Duration;
 
 use kv_api::etcdserverpb::StatusResponse;
+use serde_json::{Value, json};
 
 use super::cluster::{Cluster, Node};
 
@@ -140,6 +141,20 @@ pub(crate) fn examine(cluster: &Cluster) -> Vec<(&'static str, Finding)> {
     }
     found.sort_by_key(|(_, finding)| finding.level);
     found
+}
+
+/// The findings as JSON, for `kv doctor` and the console.
+pub(crate) fn to_json(cluster: &Cluster, findings: &[(&str, Finding)]) -> Value {
+    let findings = findings.iter().map(|(name, finding)| {
+        json!({
+            "condition": name,
+            "level": finding.level.name(),
+            "problem": finding.problem,
+            "evidence": finding.evidence,
+            "fix": finding.fix,
+        })
+    });
+    json!({ "summary": cluster.summary(), "findings": Vec::from_iter(findings) })
 }
 
 /// Runs `test` for each member that answered, and collects the findings.
