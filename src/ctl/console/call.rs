@@ -62,7 +62,7 @@ pub(crate) enum Point {
 
 impl Params {
     pub(crate) fn parse(body: &[u8]) -> Result<Params> {
-        let invalid = |error| Error::new(Code::Invalid, format!("invalid request: {error}"));
+        let invalid = |error| Error::invalid(format!("invalid request: {error}"));
         serde_json::from_slice(body).map_err(invalid)
     }
 
@@ -80,10 +80,7 @@ impl Params {
         match (&self.key, &self.prefix) {
             (Some(key), None) => Ok(Keys::one(key)),
             (None, Some(prefix)) => Ok(Keys::prefix(prefix)),
-            _ => Err(Error::new(
-                Code::Invalid,
-                "this call needs either a key or a prefix",
-            )),
+            _ => Err(Error::invalid("this call needs either a key or a prefix")),
         }
     }
 
@@ -103,12 +100,7 @@ impl Params {
 }
 
 pub(crate) fn required<T>(value: Option<T>, name: &str) -> Result<T> {
-    value.ok_or_else(|| {
-        Error::new(
-            Code::Invalid,
-            format!("the field {name} is missing or invalid"),
-        )
-    })
+    value.ok_or_else(|| Error::invalid(format!("the field {name} is missing or invalid")))
 }
 
 pub(crate) struct Call {

@@ -70,11 +70,8 @@ impl Charts {
 }
 
 async fn scrape((name, endpoint): (String, Endpoint)) -> (String, Option<(Instant, Metrics)>) {
-    let page = endpoint.http_get("/metrics", SCRAPE_TIMEOUT).await.ok();
-    (
-        name,
-        page.map(|page| (Instant::now(), Metrics::parse(&page.text()))),
-    )
+    let metrics = endpoint.metrics(SCRAPE_TIMEOUT).await;
+    (name, metrics.map(|metrics| (Instant::now(), metrics)))
 }
 
 impl Point {

@@ -57,6 +57,11 @@ impl Error {
         Error { code, message }
     }
 
+    /// An error in the request itself.
+    pub(crate) fn invalid(message: impl Display) -> Error {
+        Error::new(Code::Invalid, message)
+    }
+
     pub(super) fn to_json(&self) -> Value {
         json!({ "error": { "code": self.code, "message": self.message } })
     }

@@ -186,7 +186,7 @@ async fn target(call: &Call) -> Result<Target> {
         (None, Some(Point::Revision(revision))) => Target::To(*revision),
         (None, Some(Point::Text(text))) => {
             let point = history::Point::parse(text, &history::now());
-            let point = point.map_err(|reason| Error::new(Code::Invalid, reason))?;
+            let point = point.map_err(Error::invalid)?;
             Target::To(history::revision_at(client, point).await?)
         }
         (None, None) => {

@@ -292,12 +292,7 @@ pub(crate) async fn put(call: &Call) -> Result<Value> {
     let value = match (&params.text, &params.base64) {
         (Some(text), None) => text.clone().into_bytes(),
         (None, Some(encoded)) => required(BASE64_STANDARD.decode(encoded).ok(), "base64")?,
-        _ => {
-            return Err(Error::new(
-                Code::Invalid,
-                "this call needs either text or base64",
-            ));
-        }
+        _ => return Err(Error::invalid("this call needs either text or base64")),
     };
     let put = Request::RequestPut(PutRequest {
         ignore_lease: seen != 0,

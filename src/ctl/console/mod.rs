@@ -25,7 +25,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header
 use http_body_util::BodyExt;
 use kv_api::etcdserverpb::{MemberListRequest, MemberListResponse};
 use kv_client::{Client, Config};
-use kv_net::rpc::body::Body;
+use kv_net::rpc::body::{Body, answer};
 use kv_net::{Remote, RequestBody};
 use kv_runtime::task;
 use parking_lot::Mutex;
@@ -90,7 +90,7 @@ impl kv_net::Service for Console {
                 .headers_mut()
                 .insert(name, HeaderValue::from_static(value));
         }
-        response.map(Body::text)
+        response
     }
 }
 
@@ -144,7 +144,7 @@ impl Console {
         }
     }
 
-    async fn route(&self, request: Request<RequestBody>) -> Result<Response<Bytes>> {
+    async fn route(&self, request: Request<RequestBody>) -> Result<Response<Body>> {
         let (head, body) = request.into_parts();
         // In HTTP/2, the host is in the URI instead of the `Host` header.
         let authority = head.uri.authority().map(|authority| authority.as_str());
@@ -176,10 +176,7 @@ impl Console {
                 let json = self.run(name.to_string(), body).await?;
                 Ok(respond(StatusCode::OK, "application/json", json))
             }
-            _ => Err(Error::new(
-                Code::Invalid,
-                "use GET for files, and POST for calls",
-            )),
+            _ => Err(Error::invalid("use GET for files, and POST for calls")),
         }
     }
 
@@ -222,8 +219,7 @@ fn check_origin(headers: &HeaderMap, authority: &str) -> Result<()> {
     // another site would need a CORS permission, which the console never gives.
     match text(headers, "content-type").and_then(|value| value.split(';').next()) {
         Some("application/json") => Ok(()),
-        _ => Err(Error::new(
-            Code::Invalid,
+        _ => Err(Error::invalid(
             "a call needs Content-Type: application/json",
         )),
     }
@@ -232,7 +228,7 @@ fn check_origin(headers: &HeaderMap, authority: &str) -> Result<()> {
 async fn read_body(mut body: RequestBody) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| Error::new(Code::Invalid, error))?;
+        let frame = frame.map_err(Error::invalid)?;
         bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
         if bytes.len() > MAX_BODY_BYTES {
             return Err(Error::new(
@@ -244,7 +240,7 @@ async fn read_body(mut body: RequestBody) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn file(name: &str) -> Result<Response<Bytes>> {
+fn file(name: &str) -> Result<Response<Body>> {
     let name = if name.is_empty() { "index.html" } else { name };
     let kind = match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
@@ -267,13 +263,8 @@ fn file(name: &str) -> Result<Response<Bytes>> {
     Ok(respond(StatusCode::OK, kind, content))
 }
 
-fn respond(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
-    let mut response = Response::new(body.into());
-    *response.status_mut() = status;
-    response
-        .headers_mut()
-        .insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-    response
+fn respond(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
+    answer(status, HeaderValue::from_static(kind), body)
 }
 
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
