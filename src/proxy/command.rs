@@ -66,21 +66,11 @@ enum StartProxy {
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Discovery {
     /// DNS domain whose SRV records contain the members
-    #[arg(
-        long,
-        value_name = "string",
-        default_value = "",
-        hide_default_value = true
-    )]
+    #[arg(long, value_name = "string", default_value = "")]
     pub(crate) discovery_srv: String,
 
     /// Suffix of the SRV service name
-    #[arg(
-        long,
-        value_name = "string",
-        default_value = "",
-        hide_default_value = true
-    )]
+    #[arg(long, value_name = "string", default_value = "")]
     pub(crate) discovery_srv_name: String,
 
     /// Also use SRV records of members without TLS
@@ -102,12 +92,7 @@ pub(crate) struct Gateway {
     pub(crate) discovery: Discovery,
 
     /// No effect: clients verify the members themselves
-    #[arg(
-        long,
-        value_name = "string",
-        default_value = "",
-        hide_default_value = true
-    )]
+    #[arg(long, value_name = "string", default_value = "")]
     pub(crate) trusted_ca_file: String,
 
     /// Time before a failed endpoint is used again
