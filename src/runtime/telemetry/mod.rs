@@ -77,15 +77,6 @@ impl Level {
         }
     }
 
-    fn filter(self) -> LevelFilter {
-        match self {
-            Level::Debug => LevelFilter::DEBUG,
-            Level::Info => LevelFilter::INFO,
-            Level::Warn => LevelFilter::WARN,
-            _ => LevelFilter::ERROR,
-        }
-    }
-
     /// Returns the syslog priority for journald.
     fn priority(self) -> u8 {
         match self {
@@ -243,14 +234,13 @@ impl tracing::Subscriber for Writer {
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        let level = LEVEL.load(Ordering::Relaxed);
-        [Level::Debug, Level::Info]
-            .into_iter()
-            .find(|known| *known as u8 == level)
+        Some(match LEVEL.load(Ordering::Relaxed) {
+            level if level == Level::Debug as u8 => LevelFilter::DEBUG,
+            level if level == Level::Info as u8 => LevelFilter::INFO,
             // Keep warnings enabled at every log level, because a warning that explains why the process exits (target
             // `REASON`) is always written.
-            .or(Some(Level::Warn))
-            .map(Level::filter)
+            _ => LevelFilter::WARN,
+        })
     }
 
     fn new_span(&self, _span: &span::Attributes<'_>) -> span::Id {
