@@ -78,11 +78,8 @@ pub struct Cluster {
     /// The member ID and type of each alarm, and whether a member has raised it. Types that this version does not know
     /// are kept too.
     alarms: BTreeMap<(u64, i32), bool>,
-    version: String,
-    downgrade_target: Option<String>,
-    incarnation: u64,
-    is_forced: bool,
-    is_imported: bool,
+    /// The cluster version, the downgrade and the incarnation, as they are stored.
+    record: ClusterRecord,
 }
 
 impl Cluster {
@@ -106,12 +103,7 @@ impl Cluster {
             cluster.alarms.insert(key, alarm.automatic);
         }
         if let Some(value) = view.get(Table::Meta, CLUSTER)? {
-            let record: ClusterRecord = decode("cluster record", &value)?;
-            cluster.version = record.version;
-            cluster.downgrade_target = record.downgrade_target;
-            cluster.incarnation = record.incarnation;
-            cluster.is_forced = record.forced;
-            cluster.is_imported = record.imported;
+            cluster.record = decode("cluster record", &value)?;
         }
         Ok(cluster)
     }
@@ -119,29 +111,31 @@ impl Cluster {
     /// A random number that distinguishes this cluster from others with the same IDs. It is 0 until the first leader's
     /// first entry is applied.
     pub fn incarnation(&self) -> u64 {
-        self.incarnation
+        self.record.incarnation
     }
 
     /// Returns true if `--force-new-cluster` created this cluster.
     pub fn is_forced(&self) -> bool {
-        self.is_forced
+        self.record.forced
     }
 
     /// Sets the random number that identifies this cluster. An existing number is replaced only if `replaces` is set.
     pub(crate) fn set_incarnation(&mut self, batch: &mut Batch, number: u64, replaces: bool) {
         debug_assert_ne!(number, 0, "0 is reserved for an unknown incarnation");
-        if self.incarnation != 0 && !replaces {
+        if self.record.incarnation != 0 && !replaces {
             return;
         }
-        self.is_forced = self.incarnation != 0;
-        self.incarnation = number;
+        self.record.forced = self.record.incarnation != 0;
+        self.record.incarnation = number;
         self.put_record(batch);
     }
 
     /// Clears the random number that identifies the cluster, because the data is being restored into a new cluster.
     pub(crate) fn forget_incarnation(&mut self, batch: &mut Batch) {
-        if self.incarnation != 0 || self.is_imported {
-            (self.incarnation, self.is_imported, self.is_forced) = (0, false, false);
+        if self.record.incarnation != 0 || self.record.imported {
+            self.record.incarnation = 0;
+            self.record.imported = false;
+            self.record.forced = false;
             self.put_record(batch);
         }
     }
@@ -149,12 +143,12 @@ impl Cluster {
     /// Returns true if the cluster was imported from the data directories of etcd members. Each member may then have
     /// begun at a different log entry.
     pub fn is_imported(&self) -> bool {
-        self.is_imported
+        self.record.imported
     }
 
     /// Records that this cluster continues an etcd cluster, which had `removed` these members.
     pub fn set_imported(&mut self, batch: &mut Batch, removed: impl Iterator<Item = u64>) {
-        self.is_imported = true;
+        self.record.imported = true;
         self.put_record(batch);
         removed.for_each(|id| self.remove_member(batch, id));
     }
@@ -241,7 +235,7 @@ impl Cluster {
             member.name = name.to_string();
             member.client_ur_ls = client_urls.to_vec();
             // Attributes from before the first incarnation were published to etcd.
-            if self.incarnation != 0 {
+            if self.record.incarnation != 0 {
                 self.started.insert(id);
             }
             self.members.insert(id, member);
@@ -462,36 +456,29 @@ impl Cluster {
 
     /// The cluster version, such as `3.7.0`; empty while it is unknown.
     pub fn version(&self) -> &str {
-        &self.version
+        &self.record.version
     }
 
     pub fn set_version(&mut self, batch: &mut Batch, version: &str) {
-        self.version = version.to_string();
+        self.record.version = version.to_string();
         self.put_record(batch);
     }
 
     pub fn downgrade(&self) -> DowngradeInfo {
         DowngradeInfo {
-            enabled: self.downgrade_target.is_some(),
-            target_version: self.downgrade_target.clone().unwrap_or_default(),
+            enabled: self.record.downgrade_target.is_some(),
+            target_version: self.record.downgrade_target.clone().unwrap_or_default(),
         }
     }
 
     /// Starts a downgrade job, or with `None` ends it.
     pub(crate) fn set_downgrade(&mut self, batch: &mut Batch, target: Option<&str>) {
-        self.downgrade_target = target.map(str::to_string);
+        self.record.downgrade_target = target.map(str::to_string);
         self.put_record(batch);
     }
 
     fn put_record(&self, batch: &mut Batch) {
-        let record = ClusterRecord {
-            version: self.version.clone(),
-            downgrade_target: self.downgrade_target.clone(),
-            incarnation: self.incarnation,
-            forced: self.is_forced,
-            imported: self.is_imported,
-        };
-        batch.put(Table::Meta, CLUSTER, record.encode_to_vec());
+        batch.put(Table::Meta, CLUSTER, self.record.encode_to_vec());
     }
 }
 
