@@ -23,6 +23,7 @@ use kv_cli::failure::{Exit, Failure};
 use kv_client::Config;
 use kv_ctl::context::Context;
 use kv_net::{Dialer, tls};
+use kv_runtime::signals::Signals;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -72,8 +73,7 @@ impl Follow {
         let listen = |kind| signal(kind).map_err(Failure::error);
         let mut user = listen(SignalKind::user_defined1())?;
         let (from, to) = self.configs(context)?;
-        let mut interrupt = listen(SignalKind::interrupt())?;
-        let mut terminate = listen(SignalKind::terminate())?;
+        let mut signals = Signals::new().map_err(Failure::error)?;
         let mut hangup = (!is_under_nohup())
             .then(|| listen(SignalKind::hangup()))
             .transpose()?;
@@ -101,11 +101,10 @@ impl Follow {
         let outcome = tokio::select! {
             outcome = migration.run(&cut_over) => outcome.map_err(Failure::error),
             outcome = on_signal => outcome,
-            _ = interrupt.recv() => Err(Failure::new(Exit::Interrupted, stopped)),
+            _ = signals.next() => Err(Failure::new(Exit::Interrupted, stopped)),
             Some(_) = OptionFuture::from(hangup.as_mut().map(Signal::recv)) => {
                 Err(Failure::new(Exit::Interrupted, stopped))
             }
-            _ = terminate.recv() => Err(Failure::new(Exit::Interrupted, stopped)),
         };
         if outcome.is_err() {
             migration.clean_up().await;
