@@ -1,6 +1,7 @@
-//! The shared output of commands that change users or roles.
+//! The shared output of commands that report their result in sentences.
 
 use kv_api::etcdserverpb::{AuthUserAddResponse, ResponseHeader};
+use kv_cli::format::Format;
 use prost::Message;
 use serde_json::Value;
 
@@ -9,20 +10,14 @@ use crate::render::{JsonStyle, Page, Render};
 /// The reply to a change: a sentence in the `simple` format, and the response header in the other formats.
 pub(crate) struct Done {
     sentence: String,
-    header: Option<ResponseHeader>,
+    /// All these responses contain only a header, so one message type encodes them all.
+    response: AuthUserAddResponse,
 }
 
 impl Done {
     pub(crate) fn new(sentence: String, header: Option<ResponseHeader>) -> Done {
-        Done { sentence, header }
-    }
-
-    /// Returns the response as protobuf. All these responses contain only a header, so one message type encodes them
-    /// all.
-    fn message(&self) -> AuthUserAddResponse {
-        AuthUserAddResponse {
-            header: self.header,
-        }
+        let response = AuthUserAddResponse { header };
+        Done { sentence, response }
     }
 }
 
@@ -32,14 +27,50 @@ impl Render for Done {
     }
 
     fn fields(&self, page: &mut Page) {
-        page.header(&self.header);
+        page.header(&self.response.header);
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        style.message("AuthUserAddResponse", &self.message())
+        style.message("AuthUserAddResponse", &self.response)
     }
 
     fn protobuf(&self) -> Vec<u8> {
-        self.message().encode_to_vec()
+        self.response.encode_to_vec()
+    }
+}
+
+/// A reply that is text in the `simple` format, and the whole response in JSON and protobuf.
+pub(crate) struct Summary<M> {
+    lines: Vec<String>,
+    /// The name of the message type `M`.
+    name: &'static str,
+    response: M,
+}
+
+impl<M> Summary<M> {
+    pub(crate) fn new(lines: impl Into<Vec<String>>, name: &'static str, response: M) -> Self {
+        Summary {
+            lines: lines.into(),
+            name,
+            response,
+        }
+    }
+}
+
+impl<M: Message> Render for Summary<M> {
+    fn formats(&self) -> &'static [Format] {
+        &[Format::Simple, Format::Json, Format::Protobuf]
+    }
+
+    fn simple(&self, page: &mut Page) {
+        self.lines.iter().for_each(|line| page.line(line));
+    }
+
+    fn json(&self, style: JsonStyle) -> Value {
+        style.message(self.name, &self.response)
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.response.encode_to_vec()
     }
 }

@@ -34,7 +34,7 @@ pub struct RenderOptions {
 #[derive(Clone, Copy)]
 pub struct JsonStyle {
     /// If true, the IDs of members and clusters are hexadecimal.
-    pub(crate) hex: bool,
+    hex: bool,
     show: ShowBytes,
 }
 
@@ -58,7 +58,30 @@ impl JsonStyle {
 
     /// Converts the `etcdserverpb` message `name`.
     pub(crate) fn message(self, name: &str, message: &impl Message) -> Value {
-        json::to_value(name, message, self.show)
+        let mut value = json::to_value(name, message, self.show);
+        // etcdctl applies `--hex` only to the responses of the `member` commands.
+        if self.hex && name.starts_with("Member") {
+            ids_to_hex(&mut value);
+        }
+        value
+    }
+}
+
+/// Converts the IDs in `json` to hexadecimal.
+fn ids_to_hex(json: &mut Value) {
+    match json {
+        Value::Object(fields) => {
+            for (name, value) in fields {
+                match (name.as_str(), value.as_u64()) {
+                    ("cluster_id" | "member_id" | "ID", Some(id)) => {
+                        *value = format!("{id:x}").into()
+                    }
+                    _ => ids_to_hex(value),
+                }
+            }
+        }
+        Value::Array(items) => items.iter_mut().for_each(ids_to_hex),
+        _ => {}
     }
 }
 
@@ -74,7 +97,12 @@ pub trait Render {
         &[Simple, Json, Fields, Protobuf]
     }
 
-    fn simple(&self, page: &mut Page);
+    /// By default, writes the rows of the table, with commas between the cells.
+    fn simple(&self, page: &mut Page) {
+        for row in self.table().rows {
+            page.line(row.join(", "));
+        }
+    }
 
     fn json(&self, style: JsonStyle) -> Value;
 

@@ -4,16 +4,13 @@ use clap::{Args, Subcommand};
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthStatusRequest,
-    AuthStatusResponse, AuthUserGrantRoleRequest,
+    AuthUserGrantRoleRequest,
 };
 use kv_cli::failure::Failure;
-use kv_cli::format::Format;
-use prost::Message;
-use serde_json::Value;
 
 use crate::arguments::{Arguments, exactly};
 use crate::context::Context;
-use crate::render::{JsonStyle, Page, Render};
+use crate::done::Summary;
 
 /// Enable or disable authentication
 #[derive(Debug, Args)]
@@ -54,7 +51,14 @@ impl Auth {
                 auth.disable(AuthDisableRequest {}).await?;
                 context.line("Authentication Disabled")
             }
-            Command::Status(_) => context.print(&auth.status(AuthStatusRequest {}).await?),
+            Command::Status(_) => {
+                let status = auth.status(AuthStatusRequest {}).await?;
+                let lines = [
+                    format!("Authentication Status: {}", status.enabled),
+                    format!("AuthRevision: {}", status.auth_revision),
+                ];
+                context.print(&Summary::new(lines, "AuthStatusResponse", status))
+            }
         }
     }
 }
@@ -75,25 +79,5 @@ async fn enable(auth: &kv_client::Auth) -> kv_client::Result<()> {
             }
             Err(error) => return Err(error),
         }
-    }
-}
-
-impl Render for AuthStatusResponse {
-    fn formats(&self) -> &'static [Format] {
-        use Format::*;
-        &[Simple, Json, Protobuf]
-    }
-
-    fn simple(&self, page: &mut Page) {
-        page.line(format_args!("Authentication Status: {}", self.enabled));
-        page.line(format_args!("AuthRevision: {}", self.auth_revision));
-    }
-
-    fn json(&self, style: JsonStyle) -> Value {
-        style.message("AuthStatusResponse", self)
-    }
-
-    fn protobuf(&self) -> Vec<u8> {
-        self.encode_to_vec()
     }
 }

@@ -3,16 +3,13 @@
 use std::ffi::OsString;
 
 use clap::{Args, Subcommand};
+use kv_api::etcdserverpb::DowngradeRequest;
 use kv_api::etcdserverpb::downgrade_request::DowngradeAction;
-use kv_api::etcdserverpb::{DowngradeRequest, DowngradeResponse};
 use kv_cli::failure::Failure;
-use kv_cli::format::Format;
-use prost::Message;
-use serde_json::Value;
 
 use crate::arguments::Arguments;
 use crate::context::Context;
-use crate::render::{JsonStyle, Page, Render};
+use crate::done::Summary;
 
 /// Downgrade related commands
 #[derive(Debug, Args)]
@@ -49,13 +46,11 @@ impl Downgrade {
             action: action.into(),
             version,
         };
-        let response = context
-            .client()
-            .await?
-            .maintenance()
-            .downgrade(request)
-            .await?;
-        context.print(&Done { name, response })
+        let maintenance = context.client().await?.maintenance();
+        let response = maintenance.downgrade(request).await?;
+        let version = &response.version;
+        let line = format!("Downgrade {name} success, cluster version {version}");
+        context.print(&Summary::new([line], "DowngradeResponse", response))
     }
 }
 
@@ -65,32 +60,5 @@ fn target(words: &[OsString]) -> Result<String, Failure> {
         [version] if version.is_empty() => Err(Failure::args("target version not provided")),
         [version] => Ok(version.to_string_lossy().into_owned()),
         _ => Err(Failure::args("too many arguments")),
-    }
-}
-
-struct Done {
-    name: &'static str,
-    response: DowngradeResponse,
-}
-
-impl Render for Done {
-    fn formats(&self) -> &'static [Format] {
-        use Format::*;
-        &[Simple, Json, Protobuf]
-    }
-
-    fn simple(&self, page: &mut Page) {
-        page.line(format_args!(
-            "Downgrade {} success, cluster version {}",
-            self.name, self.response.version
-        ));
-    }
-
-    fn json(&self, style: JsonStyle) -> Value {
-        style.message("DowngradeResponse", &self.response)
-    }
-
-    fn protobuf(&self) -> Vec<u8> {
-        self.response.encode_to_vec()
     }
 }

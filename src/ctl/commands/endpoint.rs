@@ -362,12 +362,6 @@ impl Render for Status {
         FORMATS
     }
 
-    fn simple(&self, page: &mut Page) {
-        for (endpoint, status) in &self.answers {
-            page.line(cells(endpoint, status).join(", "));
-        }
-    }
-
     fn fields(&self, page: &mut Page) {
         for (endpoint, status) in &self.answers {
             let downgrade = status.downgrade_info.clone().unwrap_or_default();
@@ -488,15 +482,6 @@ struct Hashes(Vec<(String, HashKvResponse)>);
 impl Render for Hashes {
     fn formats(&self) -> &'static [Format] {
         FORMATS
-    }
-
-    fn simple(&self, page: &mut Page) {
-        for (endpoint, hash) in &self.0 {
-            page.line(format_args!(
-                "{endpoint}, {}, {}",
-                hash.hash, hash.hash_revision
-            ));
-        }
     }
 
     fn fields(&self, page: &mut Page) {

@@ -6,8 +6,8 @@ use std::os::unix::ffi::OsStrExt;
 use clap::{Args, Subcommand};
 use kv_api::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, LeaseLeasesResponse,
-    LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
-    RangeRequest, ResponseHeader,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest,
+    ResponseHeader,
 };
 use kv_base::text::go;
 use kv_cli::failure::{Exit, Failure};
@@ -18,6 +18,7 @@ use serde_json::{Map, Value, json};
 
 use crate::arguments::{Arguments, exactly};
 use crate::context::Context;
+use crate::done::Done;
 use crate::render::{JsonStyle, Page, Render, list_or_null};
 
 const TTL_HINT: &str = "The TTL is a number of seconds:  kv lease grant 60";
@@ -106,7 +107,8 @@ async fn revoke(words: Vec<OsString>, context: &mut Context) -> Result<(), Failu
     let response = lease.revoke(LeaseRevokeRequest { id }).await;
     let response =
         response.map_err(|error| Failure::error(format!("failed to revoke lease ({error})")))?;
-    context.print(&Revoked { id, response })
+    let sentence = format!("lease {} revoked", go::lease_id(id));
+    context.print(&Done::new(sentence, response.header))
 }
 
 async fn time_to_live(command: TimeToLive, context: &mut Context) -> Result<(), Failure> {
@@ -253,29 +255,6 @@ impl Render for LeaseGrantResponse {
 
     fn protobuf(&self) -> Vec<u8> {
         encoded(&self.header)
-    }
-}
-
-struct Revoked {
-    id: i64,
-    response: LeaseRevokeResponse,
-}
-
-impl Render for Revoked {
-    fn simple(&self, page: &mut Page) {
-        page.line(format_args!("lease {} revoked", go::lease_id(self.id)));
-    }
-
-    fn fields(&self, page: &mut Page) {
-        page.header(&self.response.header);
-    }
-
-    fn json(&self, style: JsonStyle) -> Value {
-        style.message("LeaseRevokeResponse", &self.response)
-    }
-
-    fn protobuf(&self) -> Vec<u8> {
-        self.response.encode_to_vec()
     }
 }
 

@@ -4,9 +4,8 @@ use std::ffi::{OsStr, OsString};
 
 use clap::{Args, Subcommand};
 use kv_api::etcdserverpb::{
-    Member as MemberRecord, MemberAddRequest, MemberAddResponse, MemberListRequest,
-    MemberListResponse, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
-    ResponseHeader,
+    Member as MemberRecord, MemberAddRequest, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, ResponseHeader,
 };
 use kv_base::text::go;
 use kv_base::text::table::Grid;
@@ -20,6 +19,7 @@ use serde_json::Value;
 use crate::arguments::Arguments;
 use crate::commands::get::is_serializable;
 use crate::context::Context;
+use crate::done::Summary;
 use crate::render::{JsonStyle, Page, Render};
 
 /// Membership related commands
@@ -90,11 +90,8 @@ impl Member {
                 let id = one_member(context, &words).await?;
                 let cluster = context.client().await?.cluster();
                 let response = cluster.remove(MemberRemoveRequest { id }).await?;
-                context.print(&Changed {
-                    sentence: sentence(id, "removed from", &response.header),
-                    name: "MemberRemoveResponse",
-                    response,
-                })
+                let line = sentence(id, "removed from", &response.header);
+                context.print(&Summary::new([line], "MemberRemoveResponse", response))
             }
             Command::Update(command) => command.run(context).await,
             Command::List(command) => command.run(context).await,
@@ -102,11 +99,8 @@ impl Member {
                 let id = one_member(context, &words).await?;
                 let cluster = context.client().await?.cluster();
                 let response = cluster.promote(MemberPromoteRequest { id }).await?;
-                context.print(&Changed {
-                    sentence: sentence(id, "promoted in", &response.header),
-                    name: "MemberPromoteResponse",
-                    response,
-                })
+                let line = sentence(id, "promoted in", &response.header);
+                context.print(&Summary::new([line], "MemberPromoteResponse", response))
             }
         }
     }
@@ -128,11 +122,23 @@ impl Add {
             is_learner: self.learner,
         };
         let response = cluster.add(request).await?;
-        context.print(&Added {
-            name,
-            peer_urls: self.peer_urls,
-            response,
-        })
+        let member = response.member.clone().unwrap_or_default();
+        let how = if member.is_learner {
+            "added as learner to"
+        } else {
+            "added to"
+        };
+        let members = initial_cluster(&response.members, member.id, &name);
+        let variable = |name, value: &str| format!("{name}={}", go::quote(value.as_bytes()));
+        let lines = [
+            sentence(member.id, how, &response.header),
+            String::new(),
+            variable("ETCD_NAME", &name),
+            variable("ETCD_INITIAL_CLUSTER", &members),
+            variable("ETCD_INITIAL_ADVERTISE_PEER_URLS", &self.peer_urls),
+            variable("ETCD_INITIAL_CLUSTER_STATE", "existing"),
+        ];
+        context.print(&Summary::new(lines, "MemberAddResponse", response))
     }
 }
 
@@ -148,11 +154,8 @@ impl Update {
             peer_ur_ls: urls(&self.peer_urls)?,
         };
         let response = cluster.update(request).await?;
-        context.print(&Changed {
-            sentence: sentence(id, "updated in", &response.header),
-            name: "MemberUpdateResponse",
-            response,
-        })
+        let line = sentence(id, "updated in", &response.header);
+        context.print(&Summary::new([line], "MemberUpdateResponse", response))
     }
 }
 
@@ -242,114 +245,14 @@ fn sentence(id: u64, what: &str, header: &Option<ResponseHeader>) -> String {
     format!("Member {id:16x} {what} cluster {cluster:16x}")
 }
 
-const CHANGE_FORMATS: &[Format] = &[Format::Simple, Format::Json, Format::Protobuf];
-
-/// The reply to `member remove`, `update` or `promote`.
-struct Changed<M> {
-    sentence: String,
-    /// The name of the message type `M`.
-    name: &'static str,
-    response: M,
-}
-
-impl<M: Message> Render for Changed<M> {
-    fn formats(&self) -> &'static [Format] {
-        CHANGE_FORMATS
-    }
-
-    fn simple(&self, page: &mut Page) {
-        page.line(&self.sentence);
-    }
-
-    fn json(&self, style: JsonStyle) -> Value {
-        with_ids(style.message(self.name, &self.response), style.hex)
-    }
-
-    fn protobuf(&self) -> Vec<u8> {
-        self.response.encode_to_vec()
-    }
-}
-
-struct Added {
-    name: String,
-    peer_urls: String,
-    response: MemberAddResponse,
-}
-
-impl Added {
-    /// Returns the value of `--initial-cluster` for the new member.
-    fn initial_cluster(&self) -> String {
-        let new = self.response.member.as_ref().map(|member| member.id);
-        let members = self.response.members.iter().flat_map(|member| {
-            let name = if Some(member.id) == new {
-                &self.name
-            } else {
-                &member.name
-            };
-            member
-                .peer_ur_ls
-                .iter()
-                .map(move |url| format!("{name}={url}"))
-        });
-        members.collect::<Vec<String>>().join(",")
-    }
-}
-
-impl Render for Added {
-    fn formats(&self) -> &'static [Format] {
-        CHANGE_FORMATS
-    }
-
-    fn simple(&self, page: &mut Page) {
-        let member = self.response.member.clone().unwrap_or_default();
-        let how = if member.is_learner {
-            "added as learner to"
-        } else {
-            "added to"
-        };
-        page.line(sentence(member.id, how, &self.response.header));
-        page.line("");
-        let quoted = |text: &str| go::quote(text.as_bytes());
-        page.line(format_args!("ETCD_NAME={}", quoted(&self.name)));
-        page.line(format_args!(
-            "ETCD_INITIAL_CLUSTER={}",
-            quoted(&self.initial_cluster())
-        ));
-        page.line(format_args!(
-            "ETCD_INITIAL_ADVERTISE_PEER_URLS={}",
-            quoted(&self.peer_urls)
-        ));
-        page.line("ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
-    }
-
-    fn json(&self, style: JsonStyle) -> Value {
-        with_ids(
-            style.message("MemberAddResponse", &self.response),
-            style.hex,
-        )
-    }
-
-    fn protobuf(&self) -> Vec<u8> {
-        self.response.encode_to_vec()
-    }
-}
-
-/// Converts the IDs in `json` to hexadecimal if `hex` is true.
-fn with_ids(json: Value, hex: bool) -> Value {
-    match json {
-        Value::Object(fields) if hex => {
-            let fields = fields.into_iter().map(|(name, value)| {
-                let value = match (name.as_str(), value.as_u64()) {
-                    ("cluster_id" | "member_id" | "ID", Some(id)) => format!("{id:x}").into(),
-                    _ => with_ids(value, hex),
-                };
-                (name, value)
-            });
-            Value::Object(fields.collect())
-        }
-        Value::Array(items) if hex => items.into_iter().map(|item| with_ids(item, hex)).collect(),
-        other => other,
-    }
+/// Returns the value of `--initial-cluster` for the `new` member, whose `name` the cluster does not know yet.
+fn initial_cluster(members: &[MemberRecord], new: u64, name: &str) -> String {
+    let members = members.iter().flat_map(|member| {
+        let name = if member.id == new { name } else { &member.name };
+        let urls = member.peer_ur_ls.iter();
+        urls.map(move |url| format!("{name}={url}"))
+    });
+    members.collect::<Vec<String>>().join(",")
 }
 
 fn cells(member: &MemberRecord) -> [String; 6] {
@@ -374,25 +277,17 @@ impl Render for MemberListResponse {
         &[Simple, Table, Json, Fields, Protobuf]
     }
 
-    fn simple(&self, page: &mut Page) {
-        self.members
-            .iter()
-            .for_each(|member| page.line(cells(member).join(", ")));
-    }
-
     fn fields(&self, page: &mut Page) {
         page.header(&self.header);
         for member in &self.members {
             page.id("ID", member.id);
             page.quoted("Name", &member.name);
-            member
-                .peer_ur_ls
-                .iter()
-                .for_each(|url| page.quoted("PeerURL", url));
-            member
-                .client_ur_ls
-                .iter()
-                .for_each(|url| page.quoted("ClientURL", url));
+            for url in &member.peer_ur_ls {
+                page.quoted("PeerURL", url);
+            }
+            for url in &member.client_ur_ls {
+                page.quoted("ClientURL", url);
+            }
             page.field("IsLearner", member.is_learner);
             page.line("");
         }
@@ -433,7 +328,7 @@ impl Render for MemberListResponse {
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        with_ids(style.message("MemberListResponse", self), style.hex)
+        style.message("MemberListResponse", self)
     }
 
     fn protobuf(&self) -> Vec<u8> {

@@ -3,17 +3,14 @@
 use std::ffi::OsString;
 
 use clap::Args;
-use kv_api::etcdserverpb::{MoveLeaderRequest, MoveLeaderResponse, StatusRequest};
+use kv_api::etcdserverpb::{MoveLeaderRequest, StatusRequest};
 use kv_cli::failure::Failure;
-use kv_cli::format::Format;
 use kv_cli::voice::Voice;
-use prost::Message;
-use serde_json::Value;
 
 use crate::commands::member::member_id;
 use crate::context::Context;
 use crate::doctor::Cluster;
-use crate::render::{JsonStyle, Page, Render};
+use crate::done::Summary;
 
 /// Transfers leadership to another etcd cluster member.
 #[derive(Debug, Args)]
@@ -49,44 +46,13 @@ impl MoveLeader {
             if status.header.unwrap_or_default().member_id == leader {
                 let request = MoveLeaderRequest { target_id };
                 let response = maintenance.move_leader(request).await?;
-                return context.print(&Moved {
-                    from: leader,
-                    to: target_id,
-                    response,
-                });
+                let line = format!("Leadership transferred from {leader:x} to {target_id:x}");
+                return context.print(&Summary::new([line], "MoveLeaderResponse", response));
             }
         }
         Err(Failure::args(format!(
             "no leader endpoint given at [{}]",
             endpoints.join(" ")
         )))
-    }
-}
-
-struct Moved {
-    from: u64,
-    to: u64,
-    response: MoveLeaderResponse,
-}
-
-impl Render for Moved {
-    fn formats(&self) -> &'static [Format] {
-        use Format::*;
-        &[Simple, Json, Protobuf]
-    }
-
-    fn simple(&self, page: &mut Page) {
-        page.line(format_args!(
-            "Leadership transferred from {:x} to {:x}",
-            self.from, self.to
-        ));
-    }
-
-    fn json(&self, style: JsonStyle) -> Value {
-        style.message("MoveLeaderResponse", &self.response)
-    }
-
-    fn protobuf(&self) -> Vec<u8> {
-        self.response.encode_to_vec()
     }
 }

@@ -7,16 +7,12 @@ use clap::{Args, Subcommand};
 use kv_api::authpb::UserAddOptions;
 use kv_api::etcdserverpb::*;
 use kv_cli::failure::Failure;
-use kv_cli::format::Format;
-use prost::Message;
-use serde_json::Value;
 
 use crate::arguments::{Arguments, exactly};
 use crate::commands::role::Granted;
 use crate::context::Context;
-use crate::done::Done;
+use crate::done::{Done, Summary};
 use crate::input;
-use crate::render::{JsonStyle, Page, Render};
 
 /// User related commands
 #[derive(Debug, Args)]
@@ -104,7 +100,9 @@ impl User {
             Command::List(Arguments { words }) => {
                 let [] = exactly(&words, "user list command requires no arguments")?;
                 let auth = context.client_without_timeout().await?.auth();
-                context.print(&auth.user_list(AuthUserListRequest {}).await?)
+                let response = auth.user_list(AuthUserListRequest {}).await?;
+                let users = response.users.clone();
+                context.print(&Summary::new(users, "AuthUserListResponse", response))
             }
             Command::Passwd(command) => command.run(context).await,
             Command::GrantRole(Arguments { words }) => {
@@ -169,7 +167,9 @@ impl Get {
             .user_get(AuthUserGetRequest { name: name.clone() })
             .await?;
         if !self.detail {
-            return context.print(&Found { name, response });
+            let roles = String::from_iter(response.roles.iter().map(|role| format!(" {role}")));
+            let lines = [format!("User: {name}"), format!("Roles:{roles}")];
+            return context.print(&Summary::new(lines, "AuthUserGetResponse", response));
         }
         context.line(format_args!("User: {name}"))?;
         for role in response.roles {
@@ -223,49 +223,4 @@ fn new_password(user: &str, ask: bool, context: &mut Context) -> Result<String, 
         return Err(Failure::args("given passwords are different"));
     }
     Ok(first)
-}
-
-const FORMATS: &[Format] = &[Format::Simple, Format::Json, Format::Protobuf];
-
-struct Found {
-    name: String,
-    response: AuthUserGetResponse,
-}
-
-impl Render for Found {
-    fn formats(&self) -> &'static [Format] {
-        FORMATS
-    }
-
-    fn simple(&self, page: &mut Page) {
-        page.line(format_args!("User: {}", self.name));
-        let roles = self.response.roles.iter().map(|role| format!(" {role}"));
-        page.line(format_args!("Roles:{}", roles.collect::<String>()));
-    }
-
-    fn json(&self, style: JsonStyle) -> Value {
-        style.message("AuthUserGetResponse", &self.response)
-    }
-
-    fn protobuf(&self) -> Vec<u8> {
-        self.response.encode_to_vec()
-    }
-}
-
-impl Render for AuthUserListResponse {
-    fn formats(&self) -> &'static [Format] {
-        FORMATS
-    }
-
-    fn simple(&self, page: &mut Page) {
-        self.users.iter().for_each(|user| page.line(user));
-    }
-
-    fn json(&self, style: JsonStyle) -> Value {
-        style.message("AuthUserListResponse", self)
-    }
-
-    fn protobuf(&self) -> Vec<u8> {
-        self.encode_to_vec()
-    }
 }

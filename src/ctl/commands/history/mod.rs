@@ -23,7 +23,7 @@ pub(crate) use undo::{Undo, print_undo_hint};
 pub(crate) use versions::History;
 
 use crate::context::Context;
-use crate::render::{JsonStyle, Page, Render};
+use crate::render::{JsonStyle, Render};
 
 /// At a terminal, keys and author names are cut off after this many bytes.
 const MAX_SHOWN_BYTES: usize = 200;
@@ -177,8 +177,6 @@ impl Render for Record<'_> {
     fn formats(&self) -> &'static [Format] {
         &[Format::Simple, Format::Json]
     }
-
-    fn simple(&self, _: &mut Page) {}
 
     fn json(&self, style: JsonStyle) -> Value {
         (self.0)(style)
