@@ -7,13 +7,11 @@ pub use kv_base::release::{CLUSTER_VERSION as API_VERSION, VERSION};
 use kv_base::text::go;
 
 use super::complete::shells;
+use super::definition::{COMPLETION, HELP};
 use super::failure::Failure;
 use super::parse::Line;
 use super::voice::Voice;
 use super::{help, parse};
-
-pub(crate) const HELP: &str = "help";
-pub(crate) const COMPLETION: &str = "completion";
 
 /// Returns the definitions of `completion` and `help`, which [`crate::driver::read`] runs. `completion` is the
 /// description of the first, which differs between etcd's programs.

@@ -3,6 +3,7 @@
 use clap::FromArgMatches;
 use kv_runtime::task;
 
+use crate::definition::{COMPLETION, HELP};
 use crate::failure::Failure;
 use crate::parse::Line;
 use crate::{about, help};
@@ -16,8 +17,8 @@ pub fn read<T: FromArgMatches>(
 ) -> Result<Option<T>, Failure> {
     let text = match line.command().get_name() {
         _ if line.shows_help() => help::help(&line.path),
-        about::HELP => about::help(line.path[0], &line.words),
-        about::COMPLETION => about::completion(line)?,
+        HELP => about::help(line.path[0], &line.words),
+        COMPLETION => about::completion(line)?,
         _ => {
             check(line)?;
             return line.to_command().map(Some).map_err(Failure::error);

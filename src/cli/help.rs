@@ -8,11 +8,11 @@ use std::process::ExitCode;
 
 use clap::{Arg, Command, Parser};
 
+use crate::definition::{COMPLETION, Kind, flags, synopsis};
 use crate::failure::Failure;
-use crate::parse::{Kind, flags, synopsis};
 use crate::terminal::{Colour, Terminal};
 use crate::voice::Voice;
-use crate::{about, examples, terminal, voice};
+use crate::{examples, terminal, voice};
 
 /// Minimum width of the column of command names.
 const NAME_WIDTH: usize = 11;
@@ -236,7 +236,7 @@ fn usage_line(names: &[&str], command: &Command) -> String {
     let own = command.clone().render_usage().to_string();
     let own = own.strip_prefix("Usage: ").unwrap_or(&own);
     // The usage line of `completion` has no `[flags]` suffix.
-    let flags = if command.get_name() == about::COMPLETION {
+    let flags = if command.get_name() == COMPLETION {
         ""
     } else {
         " [flags]"

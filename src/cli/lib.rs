@@ -11,6 +11,7 @@
 pub mod about;
 pub mod advice;
 pub mod complete;
+pub mod definition;
 pub mod diagnostics;
 pub mod driver;
 pub mod examples;

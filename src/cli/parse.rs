@@ -4,16 +4,15 @@
 //! shorthands and values. Its error messages are fixed. The clap definitions only supply the flags and their types;
 //! this module applies the rules.
 
-use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::time::Duration;
 
 use clap::{Arg, ArgAction, Command, FromArgMatches};
 use kv_base::text::go;
 
+use crate::definition::{Kind, flags, names, placeholders, synopsis};
 use crate::failure::Failure;
 use crate::help;
 use crate::voice::Voice;
@@ -97,73 +96,6 @@ pub fn long_flag(name: &str, value: &OsStr) -> OsString {
     OsString::from_iter([format!("--{name}=").as_ref(), value])
 }
 
-/// The types a flag can have, as its help names them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    Bool,
-    Int,
-    Uint,
-    Float,
-    Duration,
-    Text,
-    List,
-}
-
-impl Kind {
-    pub fn of(flag: &Arg) -> Kind {
-        let value = flag.get_value_parser().type_id();
-        match flag.get_action() {
-            ArgAction::SetTrue | ArgAction::Help => Kind::Bool,
-            ArgAction::Append => Kind::List,
-            // A size or a period can have a unit that only its own parser reads.
-            _ if flag
-                .get_value_names()
-                .is_some_and(|names| names == ["size"] || names == ["period"]) =>
-            {
-                Kind::Text
-            }
-            _ if value == TypeId::of::<bool>() => Kind::Bool,
-            _ if value == TypeId::of::<i64>() => Kind::Int,
-            _ if value == TypeId::of::<u64>() => Kind::Uint,
-            _ if value == TypeId::of::<f64>() => Kind::Float,
-            _ if value == TypeId::of::<Duration>() => Kind::Duration,
-            _ => Kind::Text,
-        }
-    }
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Kind::Bool => "",
-            Kind::Int => "int",
-            Kind::Uint => "uint",
-            Kind::Float => "float",
-            Kind::Duration => "duration",
-            Kind::Text => "string",
-            Kind::List => "strings",
-        }
-    }
-
-    /// Validates a value and normalises it for clap.
-    pub fn values(self, value: &OsStr) -> Result<Vec<OsString>, String> {
-        let text = value.to_string_lossy();
-        Ok(match self {
-            Kind::Bool => vec![go::parse_bool(&text)?.to_string().into()],
-            Kind::Int => vec![go::parse_int(&text, 0)?.to_string().into()],
-            Kind::Uint => vec![go::parse_uint(&text, 0)?.to_string().into()],
-            Kind::Float => vec![go::parse_float(&text)?.to_string().into()],
-            Kind::Duration => {
-                go::parse_duration(&text)?;
-                vec![value.into()]
-            }
-            Kind::Text => vec![value.into()],
-            Kind::List => go::split_csv(&text)?
-                .into_iter()
-                .map(OsString::from)
-                .collect(),
-        })
-    }
-}
-
 /// Why the flags of a command line are invalid.
 #[derive(Debug)]
 pub enum FlagError {
@@ -216,19 +148,6 @@ pub fn find_command<'a>(
         return Err(unknown_command(&line.path, &rest[at]));
     }
     Ok((line, rest))
-}
-
-/// Returns the flags of the last command in `path`: its own, and the global flags of its parents.
-pub fn flags<'a>(path: &[&'a Command]) -> Vec<&'a Arg> {
-    let last = path.len() - 1;
-    let voice = Voice::of_program(path[0]);
-    let all = path.iter().enumerate().flat_map(|(level, command)| {
-        let flags = command
-            .get_arguments()
-            .filter(move |arg| arg.get_long().is_some() && voice.has_flag(arg));
-        flags.filter(move |flag| level == last || flag.is_global_set())
-    });
-    all.collect()
 }
 
 /// Returns the index of the first argument that is neither a flag nor a flag's value.
@@ -341,29 +260,6 @@ pub fn lacks_words(line: &Line<'_>) -> bool {
     line.words.len() < synopsis(line.command()).matches('<').count()
 }
 
-/// Returns a command's usage line without its label, and without a remark in parentheses.
-pub(crate) fn synopsis(command: &Command) -> String {
-    let usage = command.clone().render_usage().to_string();
-    let usage = usage.trim_start_matches("Usage: ");
-    usage.split(" (").next().unwrap_or_default().into()
-}
-
-/// Returns the placeholders in a usage line: `key` and `range_end` for `get [options] <key> [range_end]`.
-pub(crate) fn placeholders(usage: &str) -> Vec<String> {
-    let mut names = Vec::new();
-    let mut rest = usage;
-    while let Some(start) = rest.find(['<', '[']) {
-        let inside = &rest[start + 1..];
-        let end = inside.find(['>', ']']).unwrap_or(inside.len());
-        let name = inside[..end].to_string();
-        if !matches!(&name[..], "options" | "OPTIONS" | "flags" | "--") {
-            names.push(name);
-        }
-        rest = &inside[end..];
-    }
-    names
-}
-
 /// Returns cobra's error for a command that takes exactly one argument.
 pub fn not_one_argument(line: &Line<'_>) -> Failure {
     let count = line.words.len();
@@ -399,12 +295,6 @@ fn flag_error(line: &Line<'_>, error: &FlagError) -> Failure {
     let mut failure = usage_error(line, error);
     failure.advice.insert_str(0, &likely.unwrap_or_default());
     failure
-}
-
-/// Returns the full name of a command, such as `kv ctl lease grant`.
-pub fn names(path: &[&Command]) -> String {
-    let names: Vec<&str> = path.iter().map(|command| command.get_name()).collect();
-    names.join(" ")
 }
 
 /// Returns the known name that a misspelled word most likely stands for.

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use clap::{Arg, Args, Command};
 use kv_base::text::{format_duration, go};
+use kv_cli::definition;
+use kv_cli::definition::Kind;
 use kv_cli::failure::{Exit, Failure};
-use kv_cli::parse;
-use kv_cli::parse::{Kind, Line};
+use kv_cli::parse::Line;
 use kv_cli::voice::{OWN, Voice};
 use kv_net::{Dialer, tls};
 use kv_runtime::telemetry::{Level, tool};
@@ -165,7 +166,7 @@ impl Globals {
             // An explicitly empty list does not fall back to the default.
             globals.endpoints.clear();
         }
-        let mut flags = parse::flags(&line.path);
+        let mut flags = definition::flags(&line.path);
         flags.sort_by_key(|flag| flag.get_long());
         globals.variables = Vec::from_iter(flags.iter().map(|flag| assignment(flag, &line.flags)));
         Ok(globals)

@@ -31,7 +31,7 @@ use flags::Globals;
 use kv_cli::failure::{Exit, Failure};
 use kv_cli::help::Group;
 use kv_cli::voice::Voice;
-use kv_cli::{about, driver, examples, parse};
+use kv_cli::{about, definition, driver, examples, parse};
 
 /// The command line.
 #[derive(Debug, Parser)]
@@ -156,7 +156,8 @@ pub fn is_command(name: &str) -> bool {
 fn expand_alias(root: &clap::Command, args: &[OsString]) -> Vec<OsString> {
     let mut args = args.to_vec();
     if Voice::of_program(root) == Voice::Own
-        && let Some(at) = parse::first_word(&args[1..], &parse::flags(&[root])).map(|at| at + 1)
+        && let Some(at) =
+            parse::first_word(&args[1..], &definition::flags(&[root])).map(|at| at + 1)
         && let Some((_, command, _)) = ALIASES.iter().find(|(alias, ..)| args[at] == *alias)
     {
         args.splice(at..=at, command.split(' ').map(OsString::from));
@@ -195,7 +196,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
         && failure.exit == Exit::BadArgs
         && parse::lacks_words(&line)
     {
-        failure.advice += &examples::hint(&parse::names(&line.path));
+        failure.advice += &examples::hint(&definition::names(&line.path));
     }
     outcome
 }

@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 
 use clap::CommandFactory;
 use clap::error::ErrorKind::{InvalidValue, ValueValidation};
+use kv_cli::definition;
 use kv_cli::parse;
 
 use crate::harness::shell::{run, text, without_colours};
@@ -172,7 +173,7 @@ fn pass_defaults(path: &[&clap::Command]) -> usize {
         for (name, value) in flag.get_long().into_iter().zip(flag.get_default_values()) {
             let mut line = parse::Line::new(path.to_vec());
             let read = parse::read_flags(&mut line, vec![parse::long_flag(name, value)]);
-            read.unwrap_or_else(|error| panic!("{}: {error}", parse::names(path)));
+            read.unwrap_or_else(|error| panic!("{}: {error}", definition::names(path)));
             if let Err(error) = path[0].clone().try_get_matches_from(line.normal()) {
                 assert!(
                     !matches!(error.kind(), InvalidValue | ValueValidation),

@@ -12,10 +12,10 @@ use std::fs;
 
 use clap::{Arg, Command};
 
+use crate::definition::Kind;
 use crate::format::Format;
-use crate::parse;
-use crate::parse::Kind;
 use crate::voice::Voice;
+use crate::{definition, parse};
 
 /// Allowed values of flags and arguments whose clap definitions do not list them.
 const SETS: &[(&str, &[&str])] = &[
@@ -160,7 +160,7 @@ impl<'a> Cursor<'a> {
     fn flag(&self, name: &str) -> Option<&'a Arg> {
         let name = name.trim_start_matches('-');
         let letter = name.chars().next().filter(|_| name.len() == 1);
-        parse::flags(&self.path).into_iter().find(|flag| {
+        definition::flags(&self.path).into_iter().find(|flag| {
             flag.get_long() == Some(name) || letter.is_some() && flag.get_short() == letter
         })
     }
@@ -223,7 +223,7 @@ impl<'a> Cursor<'a> {
     }
 
     fn all_flags(&self) -> Vec<Candidate> {
-        let flags = parse::flags(&self.path).into_iter();
+        let flags = definition::flags(&self.path).into_iter();
         let flags = flags.filter(|flag| !flag.is_hide_set());
         let named = flags.filter_map(|flag| {
             let name = format!("--{}", flag.get_long()?);
@@ -234,7 +234,9 @@ impl<'a> Cursor<'a> {
 
     /// Returns true if the command's last positional argument may be given more than once.
     fn repeats(&self) -> bool {
-        parse::synopsis(self.command()).trim_end().ends_with("...")
+        definition::synopsis(self.command())
+            .trim_end()
+            .ends_with("...")
     }
 
     /// Returns the candidates for the flag or placeholder `name`.
@@ -263,7 +265,7 @@ fn first_line(text: Option<&clap::builder::StyledStr>) -> String {
 }
 
 fn arguments(command: &Command) -> Vec<String> {
-    parse::placeholders(&parse::synopsis(command))
+    definition::placeholders(&definition::synopsis(command))
 }
 
 /// The files, or only the directories, whose path begins with `typed`.
