@@ -2,12 +2,16 @@
 
 use std::any::TypeId;
 use std::ffi::{OsStr, OsString};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, Command};
 use kv_base::text::go;
 
 use crate::voice::Voice;
+
+/// The help heading of an argument that the command expects, but whose absence it handles itself.
+pub const EXPECTED: &str = "Expected arguments";
 
 pub(crate) const HELP: &str = "help";
 pub(crate) const COMPLETION: &str = "completion";
@@ -119,4 +123,13 @@ pub(crate) fn placeholders(usage: &str) -> Vec<String> {
         rest = &inside[end..];
     }
     names
+}
+
+/// Returns how many positional arguments a command expects.
+pub fn arity(command: &Command) -> RangeInclusive<usize> {
+    let all = || command.get_positionals();
+    let expected =
+        all().filter(|arg| arg.is_required_set() || arg.get_help_heading() == Some(EXPECTED));
+    let has_list = all().any(|arg| Kind::of(arg) == Kind::List);
+    expected.count()..=if has_list { usize::MAX } else { all().count() }
 }

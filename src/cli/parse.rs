@@ -7,12 +7,13 @@
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 use clap::{Arg, ArgAction, Command, FromArgMatches};
 use kv_base::text::go;
 
-use crate::definition::{Kind, flags, names, placeholders, synopsis};
+use crate::definition::{Kind, arity, flags, names};
 use crate::failure::Failure;
 use crate::help;
 use crate::voice::Voice;
@@ -72,10 +73,9 @@ impl<'a> Line<'a> {
             line.extend(values.iter().map(|value| long_flag(name, value)));
         }
         line.push("--".into());
-        // Cobra ignores positional arguments if the command takes none.
-        if self.command().get_positionals().next().is_some() {
-            line.extend(self.words.iter().cloned());
-        }
+        // etcd's tools ignore extra arguments.
+        let most = *arity(self.command()).end();
+        line.extend(self.words.iter().take(most).cloned());
         line
     }
 
@@ -218,25 +218,22 @@ pub fn check_required(line: &Line<'_>) -> Result<(), Failure> {
     ))
 }
 
-/// As `kv`, fails if there are more arguments than the usage line has placeholders. etcd's tools ignore most of them, so
+/// As `kv`, fails if there are more arguments than the command has fields for. etcd's tools ignore most of them, so
 /// `put msg hello world` stores `hello`.
 pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
-    if Voice::of_program(line.path[0]) == Voice::Etcd {
-        return Ok(());
-    }
-    let usage = synopsis(line.command());
-    // Another program's command line follows `[--]`, and does not count as arguments.
-    let (usage, words) = match usage.split_once("[--]") {
-        Some((own, _)) => (own, &line.words[..line.dash.unwrap_or(line.words.len())]),
-        None => (&usage[..], &line.words[..]),
-    };
-    // If the command has no positional arguments, the placeholders in its usage line are values of flags.
-    let positional = line.command().get_positionals().next();
-    let allowed = positional.map_or(0, |_| placeholders(usage).len());
-    let name = names(&line.path);
-    // Do not limit the arguments of `member add`, which has a more specific error.
-    let is_exempt = usage.contains("...") || name.ends_with("member add");
-    if is_exempt || words.len() <= allowed {
+    let (voice, name) = (Voice::of_program(line.path[0]), names(&line.path));
+    limit_words(voice, &name, &line.words, arity(line.command()))
+}
+
+/// Like [`check_extra_words`], for the command `name` that receives its arguments as a list.
+pub fn limit_words(
+    voice: Voice,
+    name: &str,
+    words: &[OsString],
+    arity: RangeInclusive<usize>,
+) -> Result<(), Failure> {
+    let (required, allowed) = arity.into_inner();
+    if voice == Voice::Etcd || words.len() <= allowed {
         return Ok(());
     }
     if allowed == 0 {
@@ -244,8 +241,7 @@ pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
     }
     // Suggest quoting the last required argument, which most likely contains spaces: the value of `put`, or the key of
     // `get`.
-    let first = usage.matches('<').count().saturating_sub(1);
-    let rest = words[first..].join(OsStr::new(" "));
+    let rest = words[required.saturating_sub(1)..].join(OsStr::new(" "));
     let quoted = rest.to_string_lossy().replace('\'', r"'\''");
     let message = format!(
         "too many arguments: `{name}` takes at most {allowed}, but got {}",
@@ -253,11 +249,6 @@ pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
     );
     let advice = format!("\n  If this is one argument, put it in quotes:  '{quoted}'\n");
     Err(Failure::args(message).with_advice(advice))
-}
-
-/// Returns true if the line has fewer arguments than the usage line has in angle brackets.
-pub fn lacks_words(line: &Line<'_>) -> bool {
-    line.words.len() < synopsis(line.command()).matches('<').count()
 }
 
 /// Returns cobra's error for a command that takes exactly one argument.

@@ -174,14 +174,25 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
         let advice = v2::advice(args).unwrap_or_default() + &failure.advice;
         failure.with_advice(advice)
     })?;
-    let Some(Ctl { command, .. }) = driver::read(&line, parse::check_extra_words)? else {
+    let mut outcome = run_command(voice, &line);
+    if let (Voice::Own, Err(failure)) = (voice, &mut outcome)
+        && failure.exit == Exit::BadArgs
+        && arguments::are_missing(&line)
+    {
+        failure.advice += &examples::hint(&definition::names(&line.path));
+    }
+    outcome
+}
+
+fn run_command(voice: Voice, line: &parse::Line<'_>) -> Result<(), Failure> {
+    let Some(Ctl { command, .. }) = driver::read(line, arguments::check)? else {
         return Ok(());
     };
-    let mut context = Context::new(voice, &line);
+    let mut context = Context::new(voice, line);
     if let Command::Shell(shell) = command {
-        return shell.run(&mut context, &line);
+        return shell.run(&mut context, line);
     }
-    let mut outcome = driver::block_on(async {
+    driver::block_on(async {
         match (
             command.run_async(&mut context).await,
             context.known_settings(),
@@ -191,14 +202,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
             }
             (outcome, _) => outcome,
         }
-    });
-    if let (Voice::Own, Err(failure)) = (voice, &mut outcome)
-        && failure.exit == Exit::BadArgs
-        && parse::lacks_words(&line)
-    {
-        failure.advice += &examples::hint(&definition::names(&line.path));
-    }
-    outcome
+    })
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@ use kv_cli::format::Format;
 use prost::Message;
 use serde_json::Value;
 
-use crate::arguments::{Arguments, exactly};
 use crate::context::Context;
 use crate::render::{JsonStyle, Page, Render};
 
@@ -23,22 +22,14 @@ pub(crate) struct Alarm {
 enum Command {
     /// Disarms all alarms
     #[command(override_usage = "disarm")]
-    Disarm(Arguments),
+    Disarm,
     /// Lists all alarms
     #[command(override_usage = "list")]
-    List(Arguments),
+    List,
 }
 
 impl Alarm {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let (name, words, action) = match self.command {
-            Command::Disarm(words) => ("disarm", words, AlarmAction::Deactivate),
-            Command::List(words) => ("list", words, AlarmAction::Get),
-        };
-        let [] = exactly(
-            &words.words,
-            &format!("alarm {name} command accepts no arguments"),
-        )?;
         let maintenance = context.client().await?.maintenance();
         let request = |action: AlarmAction, member: AlarmMember| AlarmRequest {
             action: action.into(),
@@ -52,12 +43,13 @@ impl Alarm {
         if is_for_terminal && raised.alarms.is_empty() {
             return context.line("there are no alarms");
         }
-        if action == AlarmAction::Get {
+        if let Command::List = self.command {
             return context.print(&raised);
         }
         let mut disarmed = AlarmResponse::default();
         for alarm in raised.alarms {
-            let response = maintenance.alarm(request(action, alarm)).await?;
+            let disarm = request(AlarmAction::Deactivate, alarm);
+            let response = maintenance.alarm(disarm).await?;
             disarmed.alarms.extend(response.alarms);
         }
         if is_for_terminal {

@@ -8,7 +8,6 @@ use kv_api::etcdserverpb::{
 };
 use kv_cli::failure::Failure;
 
-use crate::arguments::{Arguments, exactly};
 use crate::context::Context;
 use crate::done::Summary;
 
@@ -23,35 +22,28 @@ pub(crate) struct Auth {
 enum Command {
     /// Disables authentication
     #[command(override_usage = "disable")]
-    Disable(Arguments),
+    Disable,
     /// Enables authentication
     #[command(override_usage = "enable")]
-    Enable(Arguments),
+    Enable,
     /// Returns authentication status
     #[command(override_usage = "status")]
-    Status(Arguments),
+    Status,
 }
 
 impl Auth {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let (name, Arguments { words }) = match &self.command {
-            Command::Enable(arguments) => ("enable", arguments),
-            Command::Disable(arguments) => ("disable", arguments),
-            Command::Status(arguments) => ("status", arguments),
-        };
-        let message = format!("auth {name} command does not accept any arguments");
-        let [] = exactly(words, &message)?;
         let auth = context.client().await?.auth();
         match self.command {
-            Command::Enable(_) => {
+            Command::Enable => {
                 enable(&auth).await?;
                 context.line("Authentication Enabled")
             }
-            Command::Disable(_) => {
+            Command::Disable => {
                 auth.disable(AuthDisableRequest {}).await?;
                 context.line("Authentication Disabled")
             }
-            Command::Status(_) => {
+            Command::Status => {
                 let status = auth.status(AuthStatusRequest {}).await?;
                 let lines = [
                     format!("Authentication Status: {}", status.enabled),

@@ -1,7 +1,6 @@
 //! `compaction`: discards the history before a revision.
 
 use std::convert::Infallible;
-use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
@@ -14,7 +13,7 @@ use kv_cli::progress;
 use kv_cli::voice::Voice;
 use kv_client::Client;
 
-use crate::arguments::exactly;
+use crate::arguments::text;
 use crate::context::Context;
 use crate::long_call;
 
@@ -25,8 +24,8 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Args)]
 #[command(override_usage = "compaction [options] <revision>")]
 pub(crate) struct Compaction {
-    #[arg(value_name = "revision")]
-    words: Vec<OsString>,
+    #[arg(value_parser = text())]
+    revision: String,
 
     /// 'true' to wait for compaction to physically remove all old revisions
     #[arg(long)]
@@ -35,8 +34,7 @@ pub(crate) struct Compaction {
 
 impl Compaction {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let [revision] = exactly(&self.words, "compaction command needs 1 argument")?;
-        let revision = go::parse_int(&revision, 10).map_err(Failure::error)?;
+        let revision = go::parse_int(&self.revision, 10).map_err(Failure::error)?;
         let request = CompactionRequest {
             revision,
             physical: self.physical,

@@ -8,8 +8,8 @@ use clap::Args;
 use kv_api::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, RangeRequest};
 use kv_base::text::go;
 use kv_cli::failure::Failure;
+use kv_cli::progress;
 use kv_cli::voice::OWN;
-use kv_cli::{parse, progress};
 use kv_client::history::Keys;
 use prost::Message;
 use serde_json::Value;
@@ -30,8 +30,9 @@ const SAMPLE_KEYS: i64 = 10;
 #[derive(Debug, Args)]
 #[command(override_usage = "del [options] <key> [range_end]")]
 pub(crate) struct Del {
-    #[arg(value_name = "key")]
-    words: Vec<OsString>,
+    #[arg(id = "KEY")]
+    key: OsString,
+    range_end: Option<OsString>,
 
     /// delete keys with matching prefix
     #[arg(long)]
@@ -86,14 +87,9 @@ impl Del {
 
     /// Builds the request. For a range without `--range`, first prints a warning and waits.
     pub(crate) async fn into_request(self) -> Result<DeleteRangeRequest, Failure> {
-        if self.words.is_empty() || self.words.len() > 2 {
-            return Err(Failure::args(
-                "del command needs one argument as key and an optional argument as range_end",
-            ));
-        }
         check_range_flags(self.prefix, self.from_key)?;
-        let unannounced = self.words.len() == 2 && !self.range;
-        let (key, range_end) = key_range(parse::bytes(self.words), self.prefix, self.from_key)?;
+        let unannounced = self.range_end.is_some() && !self.range;
+        let (key, range_end) = key_range(self.key, self.range_end, self.prefix, self.from_key)?;
         if unannounced {
             kv_cli::remark(format_args!(
                 "Warning: Keys between {} and {} will be deleted. Please interrupt the command \

@@ -1,13 +1,12 @@
 //! `downgrade`: prepares the cluster for servers of the previous version.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
 use clap::{Args, Subcommand};
 use kv_api::etcdserverpb::DowngradeRequest;
 use kv_api::etcdserverpb::downgrade_request::DowngradeAction;
 use kv_cli::failure::Failure;
 
-use crate::arguments::Arguments;
 use crate::context::Context;
 use crate::done::Summary;
 
@@ -22,25 +21,23 @@ pub(crate) struct Downgrade {
 enum Command {
     /// Validate downgrade capability before starting downgrade
     #[command(override_usage = "validate <TARGET_VERSION>")]
-    Validate(Arguments),
+    Validate { target: OsString },
     /// Start a downgrade action to cluster
     #[command(override_usage = "enable <TARGET_VERSION>")]
-    Enable(Arguments),
+    Enable { target: OsString },
     /// Cancel the ongoing downgrade action to cluster
     #[command(override_usage = "cancel")]
-    Cancel(Arguments),
+    Cancel,
 }
 
 impl Downgrade {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let (name, action, version) = match self.command {
-            Command::Validate(Arguments { words }) => {
-                ("validate", DowngradeAction::Validate, target(&words)?)
+            Command::Validate { target } => {
+                ("validate", DowngradeAction::Validate, version(&target)?)
             }
-            Command::Enable(Arguments { words }) => {
-                ("enable", DowngradeAction::Enable, target(&words)?)
-            }
-            Command::Cancel(_) => ("cancel", DowngradeAction::Cancel, String::new()),
+            Command::Enable { target } => ("enable", DowngradeAction::Enable, version(&target)?),
+            Command::Cancel => ("cancel", DowngradeAction::Cancel, String::new()),
         };
         let request = DowngradeRequest {
             action: action.into(),
@@ -54,11 +51,9 @@ impl Downgrade {
     }
 }
 
-fn target(words: &[OsString]) -> Result<String, Failure> {
-    match words {
-        [] => Err(Failure::args("TARGET_VERSION not provided")),
-        [version] if version.is_empty() => Err(Failure::args("target version not provided")),
-        [version] => Ok(version.to_string_lossy().into_owned()),
-        _ => Err(Failure::args("too many arguments")),
+fn version(version: &OsStr) -> Result<String, Failure> {
+    if version.is_empty() {
+        return Err(Failure::args("target version not provided"));
     }
+    Ok(version.to_string_lossy().into_owned())
 }

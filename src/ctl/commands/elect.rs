@@ -18,8 +18,8 @@ const TTL: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 #[command(override_usage = "elect <election-name> [proposal]")]
 pub(crate) struct Elect {
-    #[arg(value_name = "election-name")]
-    words: Vec<OsString>,
+    name: OsString,
+    proposal: Option<OsString>,
 
     /// observation mode
     #[arg(long, short)]
@@ -28,14 +28,11 @@ pub(crate) struct Elect {
 
 impl Elect {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        match &self.words[..] {
-            [name] if self.listen => observe(name.as_bytes(), context).await,
-            [_] => Err(Failure::args("no proposal argument but -l not set")),
-            [_, _] if self.listen => Err(Failure::args("proposal given but -l is set")),
-            [name, proposal] => campaign(name.as_bytes(), proposal.as_bytes(), context).await,
-            _ => Err(Failure::args(
-                "elect takes one election name argument and an optional proposal argument",
-            )),
+        match self.proposal {
+            None if self.listen => observe(self.name.as_bytes(), context).await,
+            None => Err(Failure::args("no proposal argument but -l not set")),
+            Some(_) if self.listen => Err(Failure::args("proposal given but -l is set")),
+            Some(proposal) => campaign(self.name.as_bytes(), proposal.as_bytes(), context).await,
         }
     }
 }

@@ -1,14 +1,15 @@
 //! `get`: reads a key or a range of keys.
 
 use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use kv_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kv_api::etcdserverpb::{RangeRequest, RangeResponse};
 use kv_base::text::go;
+use kv_cli::definition::EXPECTED;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
-use kv_cli::parse;
 use kv_cli::voice::OWN;
 use kv_client::history::{Keys, revision_at};
 use prost::Message;
@@ -22,8 +23,9 @@ use crate::render::{JsonStyle, Page, Render};
 #[derive(Debug, Args)]
 #[command(override_usage = "get [options] <key> [range_end]")]
 pub(crate) struct Get {
-    #[arg(value_name = "key")]
-    words: Vec<OsString>,
+    #[arg(id = "KEY", help_heading = EXPECTED)]
+    key: Option<OsString>,
+    range_end: Option<OsString>,
 
     /// Linearizable(l) or Serializable(s)
     #[arg(long, value_name = "string", default_value = "l")]
@@ -129,11 +131,11 @@ impl Get {
     }
 
     pub(crate) fn into_request(self) -> Result<RangeRequest, Failure> {
-        if self.words.is_empty() {
+        let Some(key) = self.key else {
             return Err(Failure::args(
                 "get command needs one argument as key and an optional argument as range_end",
             ));
-        }
+        };
         check_range_flags(self.prefix, self.from_key)?;
         if self.keys_only && self.count_only {
             return Err(Failure::args(
@@ -141,7 +143,7 @@ impl Get {
             ));
         }
         let serializable = is_serializable(&self.consistency)?;
-        let (key, range_end) = key_range(parse::bytes(self.words), self.prefix, self.from_key)?;
+        let (key, range_end) = key_range(key, self.range_end, self.prefix, self.from_key)?;
         let (sort_order, sort_target) = sort(&self.order, &self.sort_by)?;
         let revisions = [
             ("Create", self.min_create_rev, self.max_create_rev),
@@ -195,19 +197,19 @@ pub(crate) fn check_range_flags(prefix: bool, from_key: bool) -> Result<(), Fail
 
 /// Returns the key and range end for one or two arguments and the range flags.
 pub(crate) fn key_range(
-    words: Vec<Vec<u8>>,
+    key: OsString,
+    end: Option<OsString>,
     prefix: bool,
     from_key: bool,
 ) -> Result<(Vec<u8>, Vec<u8>), Failure> {
-    let mut words = words.into_iter();
-    let key = words.next().unwrap_or_default();
-    if let Some(end) = words.next() {
+    let key = key.into_vec();
+    if let Some(end) = end {
         if prefix || from_key {
             return Err(Failure::args(
                 "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
             ));
         }
-        return Ok((key, end));
+        return Ok((key, end.into_vec()));
     }
     Ok(if prefix || (from_key && key.is_empty()) {
         let Keys { key, end } = Keys::prefix(&key);
@@ -296,8 +298,8 @@ mod tests {
             (&[""], false, false, b"", b""),
         ];
         for (words, prefix, from_key, key, end) in cases {
-            let words = words.iter().map(|word| word.as_bytes().to_vec()).collect();
-            let range = key_range(words, *prefix, *from_key).unwrap();
+            let (first, second) = (words[0].into(), words.get(1).map(OsString::from));
+            let range = key_range(first, second, *prefix, *from_key).unwrap();
             assert_eq!((&range.0[..], &range.1[..]), (*key, *end));
         }
     }

@@ -1,12 +1,12 @@
 //! `keys`: lists keys without their values.
 
 use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use kv_api::etcdserverpb::{RangeRequest, RangeResponse};
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
-use kv_cli::parse;
 use kv_client::history;
 use serde_json::Value;
 
@@ -22,13 +22,12 @@ const PAGE: i64 = 10_000;
 #[derive(Debug, Args)]
 #[command(override_usage = "keys [prefix]")]
 pub(crate) struct Keys {
-    #[arg(value_name = "prefix")]
-    words: Vec<OsString>,
+    prefix: Option<OsString>,
 }
 
 impl Keys {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let mut prefix = parse::bytes(self.words).pop().unwrap_or_default();
+        let mut prefix = self.prefix.unwrap_or_default().into_vec();
         prefix.pop_if(|last| *last == b'*');
         let mut request = RangeRequest {
             limit: PAGE,

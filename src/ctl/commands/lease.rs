@@ -16,7 +16,6 @@ use kv_cli::voice::Voice;
 use prost::Message;
 use serde_json::{Map, Value, json};
 
-use crate::arguments::{Arguments, exactly};
 use crate::context::Context;
 use crate::done::Done;
 use crate::render::{JsonStyle, Page, Render, list_or_null};
@@ -34,16 +33,16 @@ pub(crate) struct Lease {
 enum Command {
     /// Creates leases
     #[command(override_usage = "grant <ttl>")]
-    Grant(Arguments),
+    Grant { ttl: OsString },
     /// Revokes leases
     #[command(override_usage = "revoke <leaseID>")]
-    Revoke(Arguments),
+    Revoke { lease: OsString },
     /// Get lease information
     #[command(override_usage = "timetolive <leaseID> [options]")]
     Timetolive(TimeToLive),
     /// List all active leases
     #[command(override_usage = "list")]
-    List(Arguments),
+    List,
     /// Keeps leases alive (renew)
     #[command(override_usage = "keep-alive [options] <leaseID>")]
     KeepAlive(KeepAlive),
@@ -51,8 +50,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct TimeToLive {
-    #[arg(value_name = "leaseID")]
-    words: Vec<OsString>,
+    lease: OsString,
 
     /// Get keys attached to this lease
     #[arg(long)]
@@ -61,8 +59,7 @@ struct TimeToLive {
 
 #[derive(Debug, Args)]
 struct KeepAlive {
-    #[arg(value_name = "leaseID")]
-    words: Vec<OsString>,
+    lease: OsString,
 
     /// Renews the lease once, then exits
     #[arg(long)]
@@ -72,10 +69,10 @@ struct KeepAlive {
 impl Lease {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match self.command {
-            Command::Grant(Arguments { words }) => grant(words, context).await,
-            Command::Revoke(Arguments { words }) => revoke(words, context).await,
+            Command::Grant { ttl } => grant(&ttl.to_string_lossy(), context).await,
+            Command::Revoke { lease } => revoke(&lease, context).await,
             Command::Timetolive(command) => time_to_live(command, context).await,
-            Command::List(_) => {
+            Command::List => {
                 let lease = context.client_without_timeout().await?.lease();
                 let response = lease.list().await.map_err(no_connection)?;
                 context.print(&response)
@@ -85,9 +82,8 @@ impl Lease {
     }
 }
 
-async fn grant(words: Vec<OsString>, context: &mut Context) -> Result<(), Failure> {
-    let [ttl] = exactly(&words, "lease grant command needs TTL argument")?;
-    let ttl = go::parse_int(&ttl, 10)
+async fn grant(ttl: &str, context: &mut Context) -> Result<(), Failure> {
+    let ttl = go::parse_int(ttl, 10)
         .map_err(|why| Failure::args(format!("bad TTL ({why})")).with_hint(TTL_HINT))?;
     let lease = context.client().await?.lease();
     let response = lease.grant(LeaseGrantRequest { ttl, id: 0 }).await;
@@ -96,12 +92,12 @@ async fn grant(words: Vec<OsString>, context: &mut Context) -> Result<(), Failur
     context.print(&response)
 }
 
-async fn revoke(words: Vec<OsString>, context: &mut Context) -> Result<(), Failure> {
-    let id = match &words[..] {
+async fn revoke(word: &OsStr, context: &mut Context) -> Result<(), Failure> {
+    let id = match go::parse_int(&word.to_string_lossy(), 16) {
         // For `revoke`, a word that looks like a lease ID is never read as a key. Otherwise an expired ID could revoke
         // the lease of a key with that name.
-        [word] if let Ok(id) = go::parse_int(&word.to_string_lossy(), 16) => id,
-        _ => one_lease(&words, "lease revoke command needs 1 argument", context).await?,
+        Ok(id) => id,
+        Err(_) => lease_id(word, context).await?,
     };
     let lease = context.client().await?.lease();
     let response = lease.revoke(LeaseRevokeRequest { id }).await;
@@ -112,12 +108,7 @@ async fn revoke(words: Vec<OsString>, context: &mut Context) -> Result<(), Failu
 }
 
 async fn time_to_live(command: TimeToLive, context: &mut Context) -> Result<(), Failure> {
-    let id = one_lease(
-        &command.words,
-        "lease timetolive command needs lease ID as argument",
-        context,
-    )
-    .await?;
+    let id = lease_id(&command.lease, context).await?;
     let request = LeaseTimeToLiveRequest {
         id,
         keys: command.keys,
@@ -131,12 +122,7 @@ async fn time_to_live(command: TimeToLive, context: &mut Context) -> Result<(), 
 }
 
 async fn keep_alive(command: KeepAlive, context: &mut Context) -> Result<(), Failure> {
-    let id = one_lease(
-        &command.words,
-        "lease keep-alive command needs lease ID as argument",
-        context,
-    )
-    .await?;
+    let id = lease_id(&command.lease, context).await?;
     let lease = context.client_without_timeout().await?.lease();
     if command.once {
         let response = lease.keep_alive_once(id).await.map_err(no_connection)?;
@@ -155,14 +141,7 @@ async fn keep_alive(command: KeepAlive, context: &mut Context) -> Result<(), Fai
     }
 }
 
-async fn one_lease(
-    words: &[OsString],
-    missing: &str,
-    context: &mut Context,
-) -> Result<i64, Failure> {
-    let [word] = words else {
-        return Err(Failure::args(missing));
-    };
+async fn lease_id(word: &OsStr, context: &mut Context) -> Result<i64, Failure> {
     if let Some(id) = lease_of_key(word, context).await? {
         return Ok(id);
     }

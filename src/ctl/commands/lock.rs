@@ -25,8 +25,8 @@ const GRACE: Duration = Duration::from_secs(2);
 #[derive(Debug, Args)]
 #[command(override_usage = "lock <lockname> [exec-command arg1 arg2 ...]")]
 pub(crate) struct Lock {
-    #[arg(value_name = "lockname")]
-    words: Vec<OsString>,
+    name: OsString,
+    command: Vec<OsString>,
 
     /// timeout for session
     #[arg(long, value_name = "int", default_value = "10")]
@@ -35,11 +35,7 @@ pub(crate) struct Lock {
 
 impl Lock {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let [name, command @ ..] = &self.words[..] else {
-            return Err(Failure::args(
-                "lock takes a lock name argument and an optional command to execute",
-            ));
-        };
+        let (name, command) = (&self.name, &self.command);
         let client = context.client_without_timeout().await?;
         let mut stop = StopSignals::new()?;
         // 60 seconds is the default session TTL of etcd's client.

@@ -1,6 +1,5 @@
 //! `make-mirror`: copies keys to another cluster and follows their changes.
 
-use std::ffi::OsString;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,7 +17,7 @@ use kv_client::history::Keys;
 use kv_client::{Client, Kv};
 use kv_net::{Dialer, tls};
 
-use crate::arguments::exactly;
+use crate::arguments::text;
 use crate::commands::keys::next_page;
 use crate::context::Context;
 use crate::flags::login;
@@ -34,8 +33,8 @@ const REPORT_EVERY: Duration = Duration::from_secs(30);
 #[derive(Debug, Args)]
 #[command(override_usage = "make-mirror [options] <destination>")]
 pub(crate) struct MakeMirror {
-    #[arg(value_name = "destination")]
-    words: Vec<OsString>,
+    #[arg(value_parser = text())]
+    destination: String,
 
     /// Key-value prefix to mirror
     #[arg(long, value_name = "string", default_value = "")]
@@ -84,13 +83,12 @@ pub(crate) struct MakeMirror {
 
 impl MakeMirror {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let [destination] = exactly(&self.words, "make-mirror takes one destination argument")?;
         if !self.dest_prefix.is_empty() && self.no_dest_prefix {
             return Err(Failure::args(
                 "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
             ));
         }
-        let destination = self.destination(&destination, context)?;
+        let destination = self.destination(context)?;
         let source = context.client_without_timeout().await?;
         let target = Client::connect(destination).await;
         let target = target.map_err(|error| Failure::new(Exit::BadConnection, error))?;
@@ -119,11 +117,7 @@ impl MakeMirror {
         prefix.as_bytes().to_vec()
     }
 
-    fn destination(
-        &self,
-        endpoint: &str,
-        context: &mut Context,
-    ) -> Result<kv_client::Config, Failure> {
+    fn destination(&self, context: &mut Context) -> Result<kv_client::Config, Failure> {
         let options = tls::Options {
             cert: self.dest_cert.clone(),
             key: self.dest_key.clone(),
@@ -136,7 +130,7 @@ impl MakeMirror {
             password = Some(input::ask_password("Destination Password: ")?);
         }
         Ok(kv_client::Config {
-            endpoints: vec![endpoint.to_string()],
+            endpoints: vec![self.destination.clone()],
             dialer,
             tls: asks || !self.dest_insecure_transport,
             user,

@@ -16,7 +16,7 @@ use kv_net::Url;
 use prost::Message;
 use serde_json::Value;
 
-use crate::arguments::Arguments;
+use crate::arguments::text;
 use crate::commands::get::is_serializable;
 use crate::context::Context;
 use crate::done::Summary;
@@ -36,7 +36,7 @@ enum Command {
     Add(Add),
     /// Removes a member from the cluster
     #[command(override_usage = "remove <memberID>")]
-    Remove(Arguments),
+    Remove { member: OsString },
     /// Updates a member in the cluster
     #[command(override_usage = "update <memberID> [options]")]
     Update(Update),
@@ -48,13 +48,16 @@ enum Command {
     List(List),
     /// Promotes a non-voting member in the cluster
     #[command(override_usage = "promote <memberID>")]
-    Promote(Arguments),
+    Promote { member: OsString },
 }
 
 #[derive(Debug, Args)]
 struct Add {
-    #[arg(value_name = "memberName")]
-    words: Vec<OsString>,
+    #[arg(value_parser = text())]
+    name: String,
+    /// Accepted only for the error message, because users often omit `--peer-urls=`.
+    #[arg(value_parser = text())]
+    extra: Vec<String>,
 
     /// comma separated peer URLs for the new member
     #[arg(long, value_name = "string", default_value = "")]
@@ -67,8 +70,7 @@ struct Add {
 
 #[derive(Debug, Args)]
 struct Update {
-    #[arg(value_name = "memberID")]
-    words: Vec<OsString>,
+    member: OsString,
 
     /// comma separated peer URLs for the updated member
     #[arg(long, value_name = "string", default_value = "")]
@@ -86,8 +88,8 @@ impl Member {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match self.command {
             Command::Add(command) => command.run(context).await,
-            Command::Remove(Arguments { words }) => {
-                let id = one_member(context, &words).await?;
+            Command::Remove { member } => {
+                let id = one_member(context, &member).await?;
                 let cluster = context.client().await?.cluster();
                 let response = cluster.remove(MemberRemoveRequest { id }).await?;
                 let line = sentence(id, "removed from", &response.header);
@@ -95,8 +97,8 @@ impl Member {
             }
             Command::Update(command) => command.run(context).await,
             Command::List(command) => command.run(context).await,
-            Command::Promote(Arguments { words }) => {
-                let id = one_member(context, &words).await?;
+            Command::Promote { member } => {
+                let id = one_member(context, &member).await?;
                 let cluster = context.client().await?.cluster();
                 let response = cluster.promote(MemberPromoteRequest { id }).await?;
                 let line = sentence(id, "promoted in", &response.header);
@@ -108,11 +110,9 @@ impl Member {
 
 impl Add {
     async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let name = match &self.words[..] {
-            [] => return Err(Failure::args("member name not provided")),
-            [name] => name.to_string_lossy().into_owned(),
-            words => return Err(too_many(words)),
-        };
+        if !self.extra.is_empty() {
+            return Err(too_many([self.name].into_iter().chain(self.extra)));
+        }
         if self.peer_urls.is_empty() {
             return Err(Failure::args("member peer urls not provided"));
         }
@@ -128,12 +128,12 @@ impl Add {
         } else {
             "added to"
         };
-        let members = initial_cluster(&response.members, member.id, &name);
+        let members = initial_cluster(&response.members, member.id, &self.name);
         let variable = |name, value: &str| format!("{name}={}", go::quote(value.as_bytes()));
         let lines = [
             sentence(member.id, how, &response.header),
             String::new(),
-            variable("ETCD_NAME", &name),
+            variable("ETCD_NAME", &self.name),
             variable("ETCD_INITIAL_CLUSTER", &members),
             variable("ETCD_INITIAL_ADVERTISE_PEER_URLS", &self.peer_urls),
             variable("ETCD_INITIAL_CLUSTER_STATE", "existing"),
@@ -144,7 +144,7 @@ impl Add {
 
 impl Update {
     async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let id = one_member(context, &self.words).await?;
+        let id = one_member(context, &self.member).await?;
         if self.peer_urls.is_empty() {
             return Err(Failure::args("member peer urls not provided"));
         }
@@ -168,10 +168,7 @@ impl List {
     }
 }
 
-async fn one_member(context: &mut Context, words: &[OsString]) -> Result<u64, Failure> {
-    let [word] = words else {
-        return Err(Failure::args("member ID is not provided"));
-    };
+async fn one_member(context: &mut Context, word: &OsStr) -> Result<u64, Failure> {
     let bad_id = |why| format!("bad member ID arg ({why}), expecting ID in Hex");
     member_id(context, word, bad_id).await
 }
@@ -221,9 +218,9 @@ fn choose(word: &str, id: Option<u64>, members: &[MemberRecord]) -> Result<u64, 
     }
 }
 
-fn too_many(words: &[OsString]) -> Failure {
+fn too_many(words: impl Iterator<Item = String>) -> Failure {
     let mut message = "too many arguments".to_string();
-    for word in words.iter().map(|word| word.to_string_lossy()) {
+    for word in words {
         if word.to_lowercase().starts_with("http") {
             message.push_str(&format!(", did you mean --peer-urls={word}"));
         }

@@ -19,16 +19,12 @@ use crate::done::Summary;
     verbatim_doc_comment
 )]
 pub(crate) struct MoveLeader {
-    #[arg(value_name = "transferee-member-id")]
-    words: Vec<OsString>,
+    transferee: OsString,
 }
 
 impl MoveLeader {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let [target] = &self.words[..] else {
-            return Err(Failure::args("move-leader command needs 1 argument"));
-        };
-        let target_id = member_id(context, target, |why| why).await?;
+        let target_id = member_id(context, &self.transferee, |why| why).await?;
         let config = context.endpoints_config().await?;
         let mut endpoints = config.endpoints.clone();
         if context.voice == Voice::Own {

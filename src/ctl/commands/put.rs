@@ -2,14 +2,16 @@
 
 use std::ffi::OsString;
 use std::io::Read;
+use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{LeaseGrantRequest, PutRequest, PutResponse};
 use kv_base::text::{go, human_size, parse_duration};
+use kv_cli::definition::EXPECTED;
 use kv_cli::failure::Failure;
+use kv_cli::progress;
 use kv_cli::voice::OWN;
-use kv_cli::{parse, progress};
 use prost::Message;
 use serde_json::Value;
 
@@ -34,8 +36,10 @@ use crate::render::{JsonStyle, Page, Render};
     verbatim_doc_comment
 )]
 pub(crate) struct Put {
-    #[arg(value_name = "key and value")]
-    words: Vec<OsString>,
+    #[arg(id = "KEY", help_heading = EXPECTED)]
+    key: Option<OsString>,
+    #[arg(help_heading = EXPECTED)]
+    value: Option<OsString>,
 
     /// lease ID (in hexadecimal) to attach to the key
     #[arg(long, value_name = "string", default_value = "0")]
@@ -70,7 +74,7 @@ impl Put {
         if has_lease && let Some(id) = lease_of_key(self.lease.as_ref(), context).await? {
             self.lease = go::lease_id(id);
         }
-        let reads_value = self.words.len() == 1 && !self.ignore_value;
+        let reads_value = self.key.is_some() && self.value.is_none() && !self.ignore_value;
         if reads_value && progress::is_shown(context.voice) && context.is_interactive() {
             kv_cli::remark("Type the value, and end it with Ctrl-D.");
         }
@@ -94,17 +98,16 @@ impl Put {
     }
 
     pub(crate) fn into_request(self, input: &mut impl Read) -> Result<PutRequest, Failure> {
-        let mut words = parse::bytes(self.words).into_iter();
-        let (key, value) = match (words.next(), words.next()) {
-            (Some(_), Some(_)) if self.ignore_value => {
+        let key = self.key.ok_or_else(missing_value)?.into_vec();
+        let value = match self.value {
+            Some(_) if self.ignore_value => {
                 return Err(Failure::args(
                     "put command needs only 1 argument when 'ignore-value' is set",
                 ));
             }
-            (Some(key), _) if self.ignore_value => (key, Vec::new()),
-            (Some(key), Some(value)) => (key, value),
-            (Some(key), None) => (key, read_value(input)?),
-            (None, _) => return Err(missing_value()),
+            Some(value) => value.into_vec(),
+            None if self.ignore_value => Vec::new(),
+            None => read_value(input)?,
         };
         let lease = parse_id(&self.lease, "lease ID")?;
         Ok(PutRequest {

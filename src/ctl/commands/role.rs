@@ -1,6 +1,7 @@
 //! `role`: manages roles and their permissions.
 
 use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 
 use clap::{Args, Subcommand};
 use kv_api::authpb::Permission;
@@ -12,12 +13,11 @@ use kv_api::etcdserverpb::{
 };
 use kv_base::text::go;
 use kv_cli::failure::Failure;
-use kv_cli::parse;
 use kv_client::prefix_end;
 use prost::Message;
 use serde_json::Value;
 
-use crate::arguments::{Arguments, exactly};
+use crate::arguments::text;
 use crate::context::Context;
 use crate::done::Done;
 use crate::render::{JsonStyle, Page, Render};
@@ -33,30 +33,55 @@ pub(crate) struct Role {
 enum Command {
     /// Adds a new role
     #[command(override_usage = "add <role name>")]
-    Add(Arguments),
+    Add(Name),
     /// Deletes a role
     #[command(override_usage = "delete <role name>")]
-    Delete(Arguments),
+    Delete(Name),
     /// Gets detailed information of a role
     #[command(override_usage = "get <role name>")]
-    Get(Arguments),
+    Get(Name),
     /// Lists all roles
     #[command(override_usage = "list")]
-    List(Arguments),
+    List,
     /// Grants a key to a role
     #[command(
         override_usage = "grant-permission [options] <role name> <permission type> <key> [endkey]"
     )]
-    GrantPermission(Range),
+    GrantPermission(Grant),
     /// Revokes a key from a role
     #[command(override_usage = "revoke-permission <role name> <key> [endkey]")]
-    RevokePermission(Range),
+    RevokePermission(Revoke),
+}
+
+#[derive(Debug, Args)]
+struct Name {
+    #[arg(value_parser = text())]
+    role: String,
+}
+
+#[derive(Debug, Args)]
+struct Grant {
+    #[arg(value_parser = text())]
+    role: String,
+    #[arg(value_parser = text())]
+    kind: String,
+    #[command(flatten)]
+    range: Range,
+}
+
+#[derive(Debug, Args)]
+struct Revoke {
+    #[arg(value_parser = text())]
+    role: String,
+    #[command(flatten)]
+    range: Range,
 }
 
 #[derive(Debug, Args)]
 struct Range {
-    #[arg(value_name = "role name")]
-    words: Vec<OsString>,
+    #[arg(id = "KEY")]
+    key: OsString,
+    endkey: Option<OsString>,
 
     /// every key with this prefix
     #[arg(long)]
@@ -70,59 +95,49 @@ struct Range {
 impl Role {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match self.command {
-            Command::Add(Arguments { words }) => {
-                let name = one(&words, "add")?;
+            Command::Add(Name { role: name }) => {
                 let auth = context.client_without_timeout().await?.auth();
                 let response = auth
                     .role_add(AuthRoleAddRequest { name: name.clone() })
                     .await?;
                 context.print(&Done::new(format!("Role {name} created"), response.header))
             }
-            Command::Delete(Arguments { words }) => {
-                let role = one(&words, "delete")?;
+            Command::Delete(Name { role }) => {
                 let auth = context.client_without_timeout().await?.auth();
                 let request = AuthRoleDeleteRequest { role: role.clone() };
                 let response = auth.role_delete(request).await?;
                 context.print(&Done::new(format!("Role {role} deleted"), response.header))
             }
-            Command::Get(Arguments { words }) => {
-                let role = one(&words, "get")?;
+            Command::Get(Name { role }) => {
                 let auth = context.client_without_timeout().await?.auth();
                 let response = auth
                     .role_get(AuthRoleGetRequest { role: role.clone() })
                     .await?;
                 context.print(&Granted { role, response })
             }
-            Command::List(Arguments { words }) => {
-                let [] = exactly(&words, "role list command requires no arguments")?;
+            Command::List => {
                 let auth = context.client_without_timeout().await?.auth();
                 context.print(&auth.role_list(AuthRoleListRequest {}).await?)
             }
-            Command::GrantPermission(range) => range.grant(context).await,
-            Command::RevokePermission(range) => range.revoke(context).await,
+            Command::GrantPermission(command) => command.run(context).await,
+            Command::RevokePermission(command) => command.run(context).await,
         }
     }
 }
 
-impl Range {
-    async fn grant(self, context: &mut Context) -> Result<(), Failure> {
-        if self.words.len() < 3 {
-            return Err(Failure::args(
-                "role grant command requires role name, permission type, and key [endkey] as its argument",
-            ));
-        }
-        let kind = self.words[1].to_string_lossy().into_owned();
+impl Grant {
+    async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let Grant { role, kind, range } = self;
         let perm_type = match kind.to_lowercase().as_str() {
             "read" => Type::Read,
             "write" => Type::Write,
             "readwrite" => Type::Readwrite,
             _ => return Err(Failure::args(format!("invalid permission type: {kind}"))),
         };
-        let (key, range_end) = self.range(2)?;
-        let name = self.words[0].to_string_lossy().into_owned();
+        let (key, range_end) = range.bounds()?;
         let auth = context.client_without_timeout().await?.auth();
         let request = AuthRoleGrantPermissionRequest {
-            name: name.clone(),
+            name: role.clone(),
             perm: Some(Permission {
                 perm_type: perm_type.into(),
                 key: stored(key),
@@ -130,17 +145,14 @@ impl Range {
             }),
         };
         let response = auth.role_grant_permission(request).await?;
-        context.print(&Done::new(format!("Role {name} updated"), response.header))
+        context.print(&Done::new(format!("Role {role} updated"), response.header))
     }
+}
 
-    async fn revoke(self, context: &mut Context) -> Result<(), Failure> {
-        if self.words.len() < 2 {
-            return Err(Failure::args(
-                "role revoke-permission command requires role name and key [endkey] as its argument",
-            ));
-        }
-        let (key, range_end) = self.range(1)?;
-        let role = self.words[0].to_string_lossy().into_owned();
+impl Revoke {
+    async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let Revoke { role, range } = self;
+        let (key, range_end) = range.bounds()?;
         let (from, to) = (
             String::from_utf8_lossy(&key),
             String::from_utf8_lossy(&range_end),
@@ -160,45 +172,30 @@ impl Range {
         let response = auth.role_revoke_permission(request).await?;
         context.print(&Done::new(sentence, response.header))
     }
+}
 
-    /// Returns the key at argument `position`, and the range end from the next argument or the flags.
-    fn range(&self, position: usize) -> Result<(Vec<u8>, Vec<u8>), Failure> {
-        let mut keys = parse::bytes(self.words[position..].to_vec()).into_iter();
-        let key = keys.next().unwrap_or_default();
-        if key.is_empty() && !(self.prefix && self.from_key) {
-            // The key argument is empty. With `--prefix` or `--from-key`, that selects all keys, and otherwise the
-            // smallest key. The `endkey` argument is ignored.
-            let end = if self.prefix || self.from_key {
-                vec![0]
-            } else {
-                Vec::new()
-            };
-            return Ok((key, end));
-        }
-        let end = match (keys.next(), self.prefix, self.from_key) {
-            (_, true, true) => "--from-key and --prefix flags are mutually exclusive",
-            (Some(_), true, _) => "unexpected endkey argument with --prefix flag",
-            (Some(_), _, true) => "unexpected endkey argument with --from-key flag",
-            (Some(end), false, false) => return Ok((key, end)),
-            (None, true, false) => {
-                let end = prefix_end(&key);
-                return Ok((key, end));
-            }
-            (None, false, true) => return Ok((key, vec![0])),
-            (None, false, false) => return Ok((key, Vec::new())),
+impl Range {
+    /// Returns the key, and the range end from the argument or the flags.
+    fn bounds(self) -> Result<(Vec<u8>, Vec<u8>), Failure> {
+        let key = self.key.into_vec();
+        // With `--prefix` or `--from-key`, an empty key selects all keys, and otherwise the smallest key. The `endkey`
+        // argument is then ignored.
+        let endkey = self.endkey.filter(|_| !key.is_empty());
+        let end = match (endkey, self.prefix, self.from_key) {
+            (_, true, true) => Err("--from-key and --prefix flags are mutually exclusive"),
+            (Some(_), true, _) => Err("unexpected endkey argument with --prefix flag"),
+            (Some(_), _, true) => Err("unexpected endkey argument with --from-key flag"),
+            (end, false, false) => Ok(end.unwrap_or_default().into_vec()),
+            (None, true, _) if !key.is_empty() => Ok(prefix_end(&key)),
+            (None, ..) => Ok(vec![0]),
         };
-        Err(Failure::args(end))
+        Ok((key, end.map_err(Failure::args)?))
     }
 }
 
 /// Replaces the empty key with `\0`, the smallest valid key.
 fn stored(key: Vec<u8>) -> Vec<u8> {
     if key.is_empty() { vec![0] } else { key }
-}
-
-fn one(words: &[OsString], command: &str) -> Result<String, Failure> {
-    let message = format!("role {command} command requires role name as its argument");
-    exactly(words, &message).map(|[name]| name)
 }
 
 /// A role and its permissions.

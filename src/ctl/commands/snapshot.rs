@@ -47,8 +47,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct Save {
-    #[arg(value_name = "filename")]
-    words: Vec<OsString>,
+    path: OsString,
 
     /// Format of the file: `native` is the server's own, and `etcd` can be restored by etcd 3.5 to 3.7 and by kv
     #[arg(long, value_name = "string", default_value = "native", help_heading = voice::OWN)]
@@ -57,12 +56,7 @@ struct Save {
 
 impl Snapshot {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let Command::Save(Save { words, format }) = self.command;
-        let [path] = &words[..] else {
-            return Err(Failure::args(
-                "snapshot save expects one argument <filename>",
-            ));
-        };
+        let Command::Save(Save { path, format }) = self.command;
         let format = match (&format[..], context.voice) {
             ("native", Voice::Etcd) => None,
             ("native", Voice::Own) => Some("kv"),
@@ -73,7 +67,7 @@ impl Snapshot {
                 )));
             }
         };
-        let version = save(Path::new(path), format, context).await?;
+        let version = save(Path::new(&path), format, context).await?;
         context.line(format_args!("Snapshot saved at {}", path.to_string_lossy()))?;
         if !version.is_empty() {
             context.line(format_args!("Server version {version}"))?;

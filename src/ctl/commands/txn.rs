@@ -25,8 +25,8 @@ use crate::commands::get::Get;
 use crate::commands::history::print_undo_hint;
 use crate::commands::put::Put;
 use crate::context::Context;
-use crate::input;
 use crate::render::{JsonStyle, Page, Render};
+use crate::{arguments, input};
 
 /// Txn processes all the requests in one transaction
 ///
@@ -51,9 +51,6 @@ use crate::render::{JsonStyle, Page, Render};
 #[derive(Debug, Args)]
 #[command(override_usage = "txn [options]", verbatim_doc_comment)]
 pub(crate) struct Txn {
-    #[arg(hide = true)]
-    words: Vec<OsString>,
-
     /// Print a prompt for each part of the input
     #[arg(long, short)]
     interactive: bool,
@@ -61,9 +58,6 @@ pub(crate) struct Txn {
 
 impl Txn {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        if !self.words.is_empty() {
-            return Err(Failure::args("txn command does not accept argument"));
-        }
         let client = context.client_without_timeout().await?;
         let mut input = context.input();
         let prompt = |text: &str| {
@@ -255,11 +249,9 @@ async fn operation(line: &[u8], voice: Voice) -> Result<RequestOp, Failure> {
             "too many arguments in txn request: {line}; put keys and values with spaces in quotes"
         )));
     }
-    let request = match parsed
-        .to_command::<Line>()
-        .map_err(|_| invalid())?
-        .operation
-    {
+    arguments::check(&parsed)?;
+    let Line { operation } = parsed.to_command().map_err(|_| invalid())?;
+    let request = match operation {
         // Standard input holds the transaction, so a value cannot come from there.
         Operation::Put(put) => Request::RequestPut(put.into_request(&mut io::empty())?),
         Operation::Get(get) => Request::RequestRange(get.into_request()?),

@@ -1,6 +1,5 @@
 //! `user`: manages users, their passwords and their roles.
 
-use std::ffi::OsString;
 use std::io::BufRead;
 
 use clap::{Args, Subcommand};
@@ -8,7 +7,7 @@ use kv_api::authpb::UserAddOptions;
 use kv_api::etcdserverpb::*;
 use kv_cli::failure::Failure;
 
-use crate::arguments::{Arguments, exactly};
+use crate::arguments::text;
 use crate::commands::role::Granted;
 use crate::context::Context;
 use crate::done::{Done, Summary};
@@ -28,28 +27,39 @@ enum Command {
     Add(Add),
     /// Deletes a user
     #[command(override_usage = "delete <user name>")]
-    Delete(Arguments),
+    Delete {
+        #[arg(value_parser = text())]
+        name: String,
+    },
     /// Gets detailed information of a user
     #[command(override_usage = "get <user name> [options]")]
     Get(Get),
     /// Lists all users
     #[command(override_usage = "list")]
-    List(Arguments),
+    List,
     /// Changes password of user
     #[command(override_usage = "passwd <user name> [options]")]
     Passwd(Passwd),
     /// Grants a role to a user
     #[command(override_usage = "grant-role <user name> <role name>")]
-    GrantRole(Arguments),
+    GrantRole(UserRole),
     /// Revokes a role from a user
     #[command(override_usage = "revoke-role <user name> <role name>")]
-    RevokeRole(Arguments),
+    RevokeRole(UserRole),
+}
+
+#[derive(Debug, Args)]
+struct UserRole {
+    #[arg(value_parser = text())]
+    name: String,
+    #[arg(value_parser = text())]
+    role: String,
 }
 
 #[derive(Debug, Args)]
 struct Add {
-    #[arg(value_name = "user name or user:password")]
-    words: Vec<OsString>,
+    #[arg(value_parser = text())]
+    name: String,
 
     /// Ask for the password; if false, read it from standard input
     #[arg(long, value_name = "bool", default_value = "true", default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
@@ -66,8 +76,8 @@ struct Add {
 
 #[derive(Debug, Args)]
 struct Get {
-    #[arg(value_name = "user name")]
-    words: Vec<OsString>,
+    #[arg(value_parser = text())]
+    name: String,
 
     /// Show permissions of roles granted to the user
     #[arg(long)]
@@ -76,8 +86,8 @@ struct Get {
 
 #[derive(Debug, Args)]
 struct Passwd {
-    #[arg(value_name = "user name")]
-    words: Vec<OsString>,
+    #[arg(value_parser = text())]
+    name: String,
 
     /// Ask for the password; if false, read it from standard input
     #[arg(long, value_name = "bool", default_value = "true", default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
@@ -88,8 +98,7 @@ impl User {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match self.command {
             Command::Add(command) => command.run(context).await,
-            Command::Delete(Arguments { words }) => {
-                let name = one(&words, "delete")?;
+            Command::Delete { name } => {
                 let auth = context.client_without_timeout().await?.auth();
                 let request = AuthUserDeleteRequest { name: name.clone() };
                 let response = auth.user_delete(request).await?;
@@ -97,17 +106,14 @@ impl User {
                 context.print(&Done::new(sentence, response.header))
             }
             Command::Get(command) => command.run(context).await,
-            Command::List(Arguments { words }) => {
-                let [] = exactly(&words, "user list command requires no arguments")?;
+            Command::List => {
                 let auth = context.client_without_timeout().await?.auth();
                 let response = auth.user_list(AuthUserListRequest {}).await?;
                 let users = response.users.clone();
                 context.print(&Summary::new(users, "AuthUserListResponse", response))
             }
             Command::Passwd(command) => command.run(context).await,
-            Command::GrantRole(Arguments { words }) => {
-                let missing = "user grant command requires user name and role name as its argument";
-                let [user, role] = exactly(&words, missing)?;
+            Command::GrantRole(UserRole { name: user, role }) => {
                 let sentence = format!("Role {role} is granted to user {user}");
                 let auth = context.client_without_timeout().await?.auth();
                 let response = auth
@@ -115,9 +121,7 @@ impl User {
                     .await?;
                 context.print(&Done::new(sentence, response.header))
             }
-            Command::RevokeRole(Arguments { words }) => {
-                let missing = "user revoke-role requires user name and role name as its argument";
-                let [name, role] = exactly(&words, missing)?;
+            Command::RevokeRole(UserRole { name, role }) => {
                 let sentence = format!("Role {role} is revoked from user {name}");
                 let auth = context.client_without_timeout().await?.auth();
                 let request = AuthUserRevokeRoleRequest { name, role };
@@ -130,7 +134,7 @@ impl User {
 
 impl Add {
     async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let word = one(&self.words, "add")?;
+        let word = self.name;
         let (name, given) = match word.split_once(':') {
             _ if self.no_password => (&word[..], Some(String::new())),
             _ if !self.new_user_password.is_empty() => (&word[..], Some(self.new_user_password)),
@@ -161,7 +165,7 @@ impl Add {
 
 impl Get {
     async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let name = one(&self.words, "get")?;
+        let name = self.name;
         let auth = context.client_without_timeout().await?.auth();
         let response = auth
             .user_get(AuthUserGetRequest { name: name.clone() })
@@ -185,7 +189,7 @@ impl Get {
 
 impl Passwd {
     async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let name = one(&self.words, "passwd")?;
+        let name = self.name;
         let auth = context.client_without_timeout().await?.auth();
         let request = AuthUserChangePasswordRequest {
             password: new_password(&name, self.interactive, context)?,
@@ -195,11 +199,6 @@ impl Passwd {
         let response = auth.user_change_password(request).await?;
         context.print(&Done::new("Password updated".into(), response.header))
     }
-}
-
-fn one(words: &[OsString], command: &str) -> Result<String, Failure> {
-    let message = format!("user {command} command requires user name as its argument");
-    exactly(words, &message).map(|[name]| name)
 }
 
 /// Prompts for a password twice. If `ask` is false, reads the first word of standard input instead.

@@ -8,7 +8,7 @@ use kv_base::text::human_size;
 use kv_base::text::table::Grid;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
-use kv_cli::progress;
+use kv_cli::{parse, progress};
 use kv_ctl::render::{JsonStyle, Page, Render};
 use kv_net::Url;
 use kv_raft::{Initial, InitialCluster};
@@ -49,6 +49,7 @@ impl Snapshot {
 }
 
 fn status(words: &[OsString], globals: &Globals) -> Result<(), Failure> {
+    parse::limit_words(globals.voice, "kv utl snapshot status", words, 1..=1)?;
     let [path] = words else {
         return Err(Failure::args(
             "snapshot status requires exactly one argument",
@@ -167,6 +168,7 @@ struct Restore {
 
 impl Restore {
     fn run(self, globals: &Globals) -> Result<(), Failure> {
+        parse::limit_words(globals.voice, "kv utl snapshot restore", &self.words, 1..=1)?;
         let [path] = &self.words[..] else {
             return Err(Failure::args(
                 "snapshot restore requires exactly one argument",

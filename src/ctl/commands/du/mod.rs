@@ -4,6 +4,7 @@ mod history;
 
 use std::collections::HashMap;
 use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
 use clap::Args;
@@ -16,7 +17,7 @@ use kv_cli::complete::keys::group;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::voice::Voice;
-use kv_cli::{parse, progress, table, terminal};
+use kv_cli::{progress, table, terminal};
 use kv_client::Client;
 use kv_client::history::{Keys, bounds};
 use serde_json::{Value, json};
@@ -53,8 +54,7 @@ const MIN_AGE_FOR_RATE: Duration = Duration::from_secs(5 * 60);
 #[derive(Debug, Args)]
 #[command(override_usage = "du [options] [prefix]")]
 pub(crate) struct Du {
-    #[arg(value_name = "prefix")]
-    words: Vec<OsString>,
+    prefix: Option<OsString>,
 
     /// Number of prefixes to show, largest first; 0 means all
     #[arg(long, value_name = "int", default_value = "20")]
@@ -67,7 +67,7 @@ pub(crate) struct Du {
 
 impl Du {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let prefix = parse::bytes(self.words).pop().unwrap_or_default();
+        let prefix = self.prefix.unwrap_or_default().into_vec();
         let client = context.client_without_timeout().await?;
         let keys = Keys::prefix(&prefix);
         let request = RangeRequest {

@@ -1,11 +1,11 @@
 //! `blame`: shows the last change of each key below a prefix.
 
 use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_cli::failure::Failure;
-use kv_cli::parse;
 use kv_client::history;
 use kv_client::history::Keys;
 use serde_json::json;
@@ -23,13 +23,12 @@ const PAGE: i64 = 5000;
 #[derive(Debug, Args)]
 #[command(override_usage = "blame [prefix]")]
 pub(crate) struct Blame {
-    #[arg(value_name = "prefix")]
-    words: Vec<OsString>,
+    prefix: Option<OsString>,
 }
 
 impl Blame {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let keys = Keys::prefix(&parse::bytes(self.words).pop().unwrap_or_default());
+        let keys = Keys::prefix(&self.prefix.unwrap_or_default().into_vec());
         let client = context.client().await?;
         let mut output = Output::open(context, &client).await?;
         let mut request = RangeRequest {

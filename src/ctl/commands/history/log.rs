@@ -1,11 +1,11 @@
 //! `log`: lists and follows the changes of all keys, or of a prefix.
 
 use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use kv_base::text::{go, human_size};
 use kv_cli::failure::Failure;
-use kv_cli::parse;
 use kv_client::history::{Action, Change, Feed, Filter, Keys, Point, Revision};
 use kv_client::{Client, history};
 use serde_json::{Value, json};
@@ -27,8 +27,7 @@ const MAX_LISTED_CHANGES: usize = 5;
 #[derive(Debug, Args)]
 #[command(override_usage = "log [options] [prefix]")]
 pub(crate) struct Log {
-    #[arg(value_name = "prefix")]
-    words: Vec<OsString>,
+    prefix: Option<OsString>,
 
     /// Only changes by this user, certificate name or IP address
     #[arg(long, value_name = "string")]
@@ -82,9 +81,7 @@ impl Log {
             } else {
                 usize::MAX
             },
-            ..Filter::new(Keys::prefix(
-                &parse::bytes(self.words).pop().unwrap_or_default(),
-            ))
+            ..Filter::new(Keys::prefix(&self.prefix.unwrap_or_default().into_vec()))
         };
         let bounds = history::bounds(&client, &filter.keys).await?;
         let wanted = revision_before(&client, since).await?;

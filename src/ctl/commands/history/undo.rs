@@ -4,8 +4,9 @@ use std::ffi::OsString;
 
 use clap::Args;
 use kv_base::text::quote_bytes_for_shell;
+use kv_cli::definition::EXPECTED;
 use kv_cli::failure::Failure;
-use kv_cli::{parse, progress, terminal};
+use kv_cli::{progress, terminal};
 use kv_client::history::{Effect, Keys, Plan, Point, Step, Target};
 use kv_client::{Client, history};
 use serde_json::{Value, json};
@@ -34,8 +35,9 @@ const MAX_DIFFERENCES: usize = 3;
 #[derive(Debug, Args)]
 #[command(override_usage = "undo [options] <key> [range_end]")]
 pub(crate) struct Undo {
-    #[arg(value_name = "key")]
-    words: Vec<OsString>,
+    #[arg(id = "KEY", help_heading = EXPECTED)]
+    key: Option<OsString>,
+    range_end: Option<OsString>,
 
     /// All keys that begin with the key
     #[arg(long)]
@@ -167,13 +169,14 @@ impl Undo {
 
     fn keys(&self) -> Result<Keys, Failure> {
         check_range_flags(self.prefix, self.from_key)?;
-        let (key, end) = key_range(parse::bytes(self.words.clone()), self.prefix, self.from_key)?;
+        let key = self.key.clone().unwrap_or_default();
+        let (key, end) = key_range(key, self.range_end.clone(), self.prefix, self.from_key)?;
         let problem = match (&self.to, self.revision) {
             (None, _) if self.until.is_some() => "--until needs --to",
             (Some(_), Some(_)) => "--to and --revision exclude each other: choose one",
             (_, Some(..2)) => "invalid --revision: the first change has revision 2",
-            (_, Some(_)) if self.words.is_empty() => return Ok(Keys::prefix(b"")),
-            _ if self.words.is_empty() => "undo needs a key as its argument, or --revision",
+            (_, Some(_)) if self.key.is_none() => return Ok(Keys::prefix(b"")),
+            _ if self.key.is_none() => "undo needs a key as its argument, or --revision",
             (None, None) if !end.is_empty() => {
                 "undo of several keys needs --to or --revision; `kv log` lists the revisions"
             }

@@ -1,12 +1,12 @@
 //! `history`: lists the versions of one key, with their differences.
 
 use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use kv_api::mvccpb::KeyValue;
 use kv_base::text::{go, human_size};
 use kv_cli::failure::Failure;
-use kv_cli::parse;
 use kv_cli::terminal::{Colour, Terminal};
 use kv_client::history;
 use kv_client::history::{Action, Version};
@@ -27,8 +27,8 @@ const PAGE: usize = 100;
 #[derive(Debug, Args)]
 #[command(override_usage = "history [options] <key>")]
 pub(crate) struct History {
-    #[arg(value_name = "key")]
-    words: Vec<OsString>,
+    #[arg(id = "KEY")]
+    key: OsString,
 
     /// Number of versions to show; 0 means all
     #[arg(long, value_name = "uint", default_value = "10")]
@@ -37,9 +37,7 @@ pub(crate) struct History {
 
 impl History {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let Some(key) = parse::bytes(self.words).pop() else {
-            return Err(Failure::args("history needs a key as its argument"));
-        };
+        let key = self.key.into_vec();
         let client = context.client().await?;
         let output = Output::open(context, &client).await?;
         let (mut until, mut left) = (0, limit(self.limit));

@@ -21,7 +21,7 @@ use crate::context::Context;
     override_usage = "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]"
 )]
 pub(crate) struct Watch {
-    #[arg(value_name = "key or prefix")]
+    /// The key range, and after `--` the command. They are one list, because clap does not see where `--` was.
     words: Vec<OsString>,
 
     /// Interactive mode
@@ -54,6 +54,8 @@ struct Variables {
 
 impl Watch {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let range = &self.words[..context.dash.unwrap_or(self.words.len())];
+        parse::limit_words(context.voice, "kv ctl watch", range, 0..=2)?;
         let variables = Variables {
             key: context.variable("ETCDCTL_WATCH_KEY").to_string(),
             range_end: context.variable("ETCDCTL_WATCH_RANGE_END").to_string(),
