@@ -133,3 +133,11 @@ pub fn arity(command: &Command) -> RangeInclusive<usize> {
     let has_list = all().any(|arg| Kind::of(arg) == Kind::List);
     expected.count()..=if has_list { usize::MAX } else { all().count() }
 }
+
+/// Returns the flag that every command has.
+pub(crate) fn help_flag() -> Arg {
+    Arg::new("help")
+        .long("help")
+        .short('h')
+        .action(ArgAction::SetTrue)
+}

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use clap::{Arg, Command, Parser};
 
-use crate::definition::{COMPLETION, Kind, flags, synopsis};
+use crate::definition::{COMPLETION, Kind, flags, help_flag, synopsis};
 use crate::failure::Failure;
 use crate::terminal::{Colour, Terminal};
 use crate::voice::Voice;
@@ -155,25 +155,15 @@ pub fn usage(path: &[&Command]) -> String {
     if path.len() == 1 && apart {
         out.push_str(&root_commands(command));
     } else if groups {
-        let mut commands: Vec<&Command> = visible(voice, command).collect();
-        commands.sort_by_key(|command| command.get_name().to_string());
-        out.push_str(&format!(
-            "\nAvailable Commands:\n{}",
-            list(voice, &commands, "")
-        ));
+        let commands = list(voice, voice.commands(command).collect(), "");
+        out.push_str(&format!("\nAvailable Commands:\n{commands}"));
     }
     // Omit the flags from the help of `kv adopt` and `kv archive`: the many connection flags would push the list of
     // subcommands off the screen. The help of each subcommand lists them.
     if (path.len() > 1 || !apart) && name != "kv adopt" && name != "kv archive" {
-        let own = command.get_arguments();
-        let own: Vec<&Arg> = own
-            .filter(|arg| is_flag(arg) && voice.has_flag(arg))
-            .collect();
-        let given = flags(if apart { &path[1..] } else { path });
-        let inherited: Vec<&Arg> = given
-            .into_iter()
-            .filter(|flag| is_flag(flag) && !own.iter().any(|own| own.get_id() == flag.get_id()))
-            .collect();
+        let own = Vec::from_iter(command.get_arguments().filter(|arg| is_listed(voice, arg)));
+        let mut inherited = flags(if apart { &path[1..] } else { path });
+        inherited.retain(|flag| is_listed(voice, flag) && !own.contains(flag));
         out.push_str(&format!(
             "\nFlags:\n{}",
             table(voice, &own, Some(command.get_name()))
@@ -200,10 +190,7 @@ fn has_options(root: &Command) -> bool {
 /// Returns the output of `options`: the global flags.
 pub fn options(root: &Command) -> String {
     let voice = Voice::of_program(root);
-    let flags = root.get_arguments();
-    let flags: Vec<&Arg> = flags
-        .filter(|arg| is_flag(arg) && voice.has_flag(arg))
-        .collect();
+    let flags = Vec::from_iter(root.get_arguments().filter(|arg| is_listed(voice, arg)));
     let flags = reword(voice, &table(voice, &flags, None));
     match voice {
         Voice::Etcd => format!("The following options can be passed to any command:\n\n{flags}"),
@@ -214,14 +201,8 @@ pub fn options(root: &Command) -> String {
     }
 }
 
-fn is_flag(arg: &Arg) -> bool {
-    arg.get_long().is_some() && !arg.is_hide_set()
-}
-
-fn visible(voice: Voice, command: &Command) -> impl Iterator<Item = &Command> {
-    command
-        .get_subcommands()
-        .filter(move |command| !command.is_hide_set() && voice.has_command(command))
+fn is_listed(voice: Voice, arg: &Arg) -> bool {
+    arg.get_long().is_some() && !arg.is_hide_set() && voice.has_flag(arg)
 }
 
 fn usage_line(names: &[&str], command: &Command) -> String {
@@ -249,22 +230,19 @@ fn root_commands(root: &Command) -> String {
     let voice = Voice::of_program(root);
     for (group, heading) in HEADINGS {
         let in_group = |command: &&Command| command.get_display_order() == group as usize;
-        let mut commands: Vec<&Command> = visible(voice, root).filter(in_group).collect();
-        commands.sort_by_key(|command| command.get_name());
-        if commands.is_empty() {
-            continue;
+        let commands = voice.commands(root).filter(in_group).collect();
+        let commands = list(voice, commands, root.get_name());
+        if !commands.is_empty() {
+            out.push_str(&format!("\n{heading}\n{commands}"));
         }
-        out.push_str(&format!(
-            "\n{heading}\n{}",
-            list(voice, &commands, root.get_name())
-        ));
     }
     out
 }
 
 /// Lists commands with their descriptions. For a command with subcommands, `kv` names them. etcd's style instead adds a
 /// hint to use `--help`, unless `root` is empty.
-fn list(voice: Voice, commands: &[&Command], root: &str) -> String {
+fn list(voice: Voice, mut commands: Vec<&Command>, root: &str) -> String {
+    commands.sort_by_key(|command| command.get_name());
     // `kv` separates columns by two spaces, because its line wrapping finds columns that way.
     let gap = if voice == Voice::Own { "  " } else { " " };
     let names = commands.iter().map(|command| command.get_name().len());
@@ -291,29 +269,16 @@ fn list(voice: Voice, commands: &[&Command], root: &str) -> String {
 
 /// Flags in alphabetical order, with type, meaning and default.
 fn table(voice: Voice, flags: &[&Arg], help_for: Option<&str>) -> String {
-    let mut rows: Vec<(String, String, String)> = flags
-        .iter()
-        .map(|flag| {
-            let name = flag.get_long().unwrap_or_default().to_string();
-            let short = flag.get_short();
-            let left = left_column(short, &name, Kind::of(flag).name());
-            (name, left, description(flag))
-        })
-        .collect();
-    if let Some(command) = help_for {
-        let left = left_column(Some('h'), "help", "");
-        rows.push(("help".into(), left, format!("help for {command}")));
-    }
-    rows.sort();
-    let width = rows
-        .iter()
-        .map(|(_, left, _)| left.len())
-        .max()
-        .unwrap_or_default();
+    let help = help_for.map(|command| help_flag().help(format!("help for {command}")));
+    let mut flags = Vec::from_iter(flags.iter().copied().chain(&help));
+    flags.sort_by_key(|flag| flag.get_long());
+    let widths = flags.iter().map(|flag| left_column(flag).len());
+    let width = widths.max().unwrap_or_default();
     // If the names take more than half of the terminal, each description goes below its flag.
     let terminal = Terminal::output().filter(|_| voice == Voice::Own);
     let is_narrow = terminal.is_some_and(|terminal| width > terminal.width / 2);
-    let line = |(_, left, right): &(String, String, String)| {
+    let line = |flag: &Arg| {
+        let (left, right) = (left_column(flag), description(flag));
         let line = if is_narrow {
             format!("{left}\n          {right}")
         } else {
@@ -321,17 +286,14 @@ fn table(voice: Voice, flags: &[&Arg], help_for: Option<&str>) -> String {
         };
         format!("{}\n", line.trim_end())
     };
-    rows.iter().map(line).collect()
+    flags.into_iter().map(line).collect()
 }
 
-fn left_column(short: Option<char>, name: &str, kind: &str) -> String {
-    let short = short.map_or("    ".to_string(), |short| format!("-{short}, "));
-    let kind = if kind.is_empty() {
-        String::new()
-    } else {
-        format!(" {kind}")
-    };
-    format!("  {short}--{name}{kind}")
+fn left_column(flag: &Arg) -> String {
+    let short = flag.get_short().map(|letter| format!("-{letter},"));
+    let (name, kind) = (flag.get_long().unwrap_or_default(), Kind::of(flag).name());
+    let column = format!("  {:3} --{name} {kind}", short.unwrap_or_default());
+    column.trim_end().into()
 }
 
 /// Returns a flag's help text with its default value. Like pflag, omits a zero default.

@@ -13,7 +13,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use clap::{Arg, ArgAction, Command, FromArgMatches};
 use kv_base::text::go;
 
-use crate::definition::{Kind, arity, flags, names};
+use crate::definition::{Kind, arity, flags, help_flag, names};
 use crate::failure::Failure;
 use crate::help;
 use crate::voice::Voice;
@@ -186,15 +186,13 @@ fn is_switch(flags: &[&Arg], named: impl Fn(&Arg) -> bool) -> bool {
 /// Finds a subcommand by its name, an alias, or an unambiguous prefix.
 pub(crate) fn find<'a>(voice: Voice, parent: &'a Command, word: &OsStr) -> Option<&'a Command> {
     let word = word.to_str()?;
-    let known = || {
-        let all = parent.get_subcommands();
-        all.filter(|command| voice.has_command(command))
-    };
+    let known = parent.get_subcommands();
     let names = |command: &&'a Command| command.get_name_and_visible_aliases();
-    let exact = known()
+    let exact = known
+        .filter(|command| voice.has_command(command))
         .find(|command| command.get_name() == word || command.get_all_aliases().any(|a| a == word));
-    let mut beginning = known()
-        .filter(|command| !command.is_hide_set())
+    let mut beginning = voice
+        .commands(parent)
         .filter(|command| names(command).iter().any(|name| name.starts_with(word)));
     let only = beginning.next().filter(|_| beginning.next().is_none());
     exact.or(only)
@@ -307,9 +305,8 @@ fn unknown_command(path: &[&Command], word: &OsStr) -> Failure {
         "unknown command {} for \"{name}\"",
         go::quote(word.as_bytes())
     );
-    let likely: Vec<&str> = root
-        .get_subcommands()
-        .filter(|command| !command.is_hide_set() && voice.has_command(command))
+    let likely: Vec<&str> = voice
+        .commands(root)
         .map(Command::get_name)
         // As in cobra, `help` is never suggested.
         .filter(|name| *name != "help")
@@ -319,10 +316,7 @@ fn unknown_command(path: &[&Command], word: &OsStr) -> Failure {
         })
         .collect();
     if !likely.is_empty() {
-        message.push_str("\n\nDid you mean this?\n");
-        likely
-            .iter()
-            .for_each(|name| message.push_str(&format!("\t{name}\n")));
+        message += &format!("\n\nDid you mean this?\n\t{}\n", likely.join("\n\t"));
     }
     let failure = Failure::error(message).with_advice(format!("Run '{name} --help' for usage.\n"));
     failure.with_hint(match (&name[..], &word[..]) {
@@ -415,13 +409,6 @@ fn read_short(
         set(line, name, flag, value.unwrap_or("true".into()))?;
     }
     Ok(())
-}
-
-fn help_flag() -> Arg {
-    Arg::new("help")
-        .long("help")
-        .short('h')
-        .action(ArgAction::SetTrue)
 }
 
 /// Records a flag's value. A repeated flag replaces the earlier value, except that list flags append.

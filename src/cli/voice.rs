@@ -54,6 +54,12 @@ impl Voice {
         self == Voice::Own || flag.get_help_heading() != Some(OWN)
     }
 
+    /// Returns the commands below `parent` that the help lists.
+    pub(crate) fn commands(self, parent: &Command) -> impl Iterator<Item = &Command> {
+        let all = parent.get_subcommands();
+        all.filter(move |command| !command.is_hide_set() && self.has_command(command))
+    }
+
     pub fn has_command(self, command: &Command) -> bool {
         self == Voice::Own || command.get_next_help_heading() != Some(OWN)
     }

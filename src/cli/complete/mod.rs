@@ -213,11 +213,8 @@ impl<'a> Cursor<'a> {
     }
 
     fn commands(&self) -> Vec<Candidate> {
-        let voice = Voice::of_program(self.path[0]);
-        let commands = self.command().get_subcommands();
-        let commands =
-            commands.filter(|command| !command.is_hide_set() && voice.has_command(command));
-        commands
+        Voice::of_program(self.path[0])
+            .commands(self.command())
             .map(|command| Candidate::new(command.get_name(), first_line(command.get_about())))
             .collect()
     }
