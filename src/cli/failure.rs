@@ -68,6 +68,14 @@ impl Failure {
         }
     }
 
+    /// Returns the result of a command that has printed its own errors.
+    pub fn reported_if(has_failed: bool) -> Result<(), Failure> {
+        if has_failed {
+            return Err(Failure::reported(Exit::Error));
+        }
+        Ok(())
+    }
+
     pub fn error(message: impl fmt::Display) -> Failure {
         Failure::new(Exit::Error, message)
     }

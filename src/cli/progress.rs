@@ -87,7 +87,8 @@ fn bar(
     begin(voice, style, ProgressBar::new(total).with_message(doing))
 }
 
-fn style(line: &str) -> ProgressStyle {
+/// Returns the style for a template of indicatif.
+pub fn style(line: &str) -> ProgressStyle {
     let style = ProgressStyle::with_template(line).expect("a valid template");
     style.progress_chars("=> ")
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kv_api::etcdserverpb::{
-    AuthRoleListRequest, AuthUserListRequest, Member, MemberListRequest, StatusRequest,
+    AuthRoleListRequest, AuthUserListRequest, MemberListRequest, StatusRequest,
 };
 use kv_base::text::go;
 use kv_cli::complete::keys::{MAX_CANDIDATES, keys};
@@ -73,41 +73,31 @@ async fn fetch(
     found: &mut Vec<Candidate>,
 ) -> kv_client::Result<()> {
     let Query { voice, what, typed } = query;
+    let members = MemberListRequest::default();
     match what.to_lowercase().as_str() {
         "key" | "key or prefix" | "prefix" | "range_end" | "end" | "endkey" | "lockname"
         | "election-name" | "--prefix" => keys(typed, client, found).await?,
         "leaseid" | "--lease" => {
             let leases = client.lease().list().await?.leases;
-            found.extend(
-                leases
-                    .iter()
-                    .take(MAX_CANDIDATES)
-                    .map(|lease| Candidate::new(go::lease_id(lease.id), "")),
-            );
+            for lease in leases.iter().take(MAX_CANDIDATES) {
+                found.push(Candidate::new(go::lease_id(lease.id), ""));
+            }
         }
         "memberid" | "transferee-member-id" => {
-            let members = members(client).await?;
-            found.extend(
-                members
-                    .iter()
-                    .map(|member| Candidate::new(format!("{:x}", member.id), &member.name)),
-            );
-            // Offer member names only after a letter is typed. Otherwise each member would be listed twice, by ID and
-            // by name.
-            if voice == Voice::Own && !typed.is_empty() {
-                found.extend(
-                    members
-                        .iter()
-                        .map(|member| Candidate::new(&member.name, "")),
-                );
+            for member in client.cluster().list(members).await?.members {
+                found.push(Candidate::new(format!("{:x}", member.id), &member.name));
+                // Offer member names only after a letter is typed. Otherwise each member would be listed twice, by ID
+                // and by name.
+                if voice == Voice::Own && !typed.is_empty() {
+                    found.push(Candidate::new(member.name, ""));
+                }
             }
         }
         "--endpoints" => {
-            let members = members(client).await?;
-            let urls = members
-                .iter()
-                .flat_map(|member| member.client_ur_ls.iter().map(|url| (url, &member.name)));
-            found.extend(urls.map(|(url, name)| Candidate::new(url, name)));
+            for member in client.cluster().list(members).await?.members {
+                let urls = member.client_ur_ls.iter();
+                found.extend(urls.map(|url| Candidate::new(url, &member.name)));
+            }
         }
         "user name" | "--user" => {
             let users = client.auth().user_list(AuthUserListRequest {}).await?;
@@ -125,11 +115,4 @@ async fn fetch(
         _ => {}
     }
     Ok(())
-}
-
-async fn members(client: &Client) -> kv_client::Result<Vec<Member>> {
-    let request = MemberListRequest {
-        linearizable: false,
-    };
-    Ok(client.cluster().list(request).await?.members)
 }

@@ -273,10 +273,7 @@ impl Context {
 
     /// Returns the output options other than the format.
     pub(crate) fn render_options(&mut self) -> Result<RenderOptions, Failure> {
-        let terminal = match self.voice {
-            Voice::Etcd => None,
-            Voice::Own => self.terminal(),
-        };
+        let terminal = Terminal::output().filter(|_| self.voice == Voice::Own);
         let is_default_format = !self.is_set("write-out");
         let globals = &self.settings()?.globals;
         Ok(RenderOptions {
@@ -305,11 +302,6 @@ impl Context {
 
     pub fn write(&self, bytes: &[u8]) -> Result<(), Failure> {
         kv_cli::write(bytes)
-    }
-
-    /// Returns the terminal that shows the output, or `None` for a pipe or file.
-    pub(crate) fn terminal(&self) -> Option<Terminal> {
-        Terminal::output()
     }
 
     /// Returns buffered standard input.

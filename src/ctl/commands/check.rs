@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use kv_api::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
@@ -16,6 +16,7 @@ use kv_cli::progress;
 use kv_cli::voice::Voice;
 use kv_client::{Client, Endpoint, prefix_end};
 use kv_runtime::task;
+use parking_lot::Mutex;
 
 use crate::context::Context;
 
@@ -175,11 +176,7 @@ fn verdict(outcome: &Outcome, rate: u64, context: &mut Context) -> Result<(), Fa
         line(TOO_SLOW, format!("Stddev too high: {stddev:.6}s"))?;
     }
     context.line(if good { "PASS" } else { "FAIL" })?;
-    if good {
-        Ok(())
-    } else {
-        Err(Failure::reported(Exit::Error))
-    }
+    Failure::reported_if(!good)
 }
 
 impl DataScale {
@@ -333,16 +330,16 @@ impl TestPrefix {
     async fn write(&self, total: u64, rate: Option<u64>, clients: usize) -> Outcome {
         let (bar, keys_per_step) = bar(self.voice, total, rate.unwrap_or(1));
         let (start, next) = (Instant::now(), Arc::new(AtomicU64::new(0)));
+        let outcome = Arc::new(Mutex::new(Outcome::default()));
         let mut workers = task::Set::default();
         for _ in 0..clients {
             let (kv, prefix) = (self.client.kv(), self.prefix.clone());
-            let (bar, next) = (bar.clone(), next.clone());
+            let (bar, next, outcome) = (bar.clone(), next.clone(), outcome.clone());
             workers.spawn("write load", async move {
-                let mut outcome = Outcome::default();
                 loop {
                     let number = next.fetch_add(1, Ordering::Relaxed);
                     if number >= total {
-                        return outcome;
+                        return;
                     }
                     bar.set_position(number / keys_per_step);
                     if let Some(rate) = rate {
@@ -351,17 +348,12 @@ impl TestPrefix {
                     }
                     let begun = Instant::now();
                     let result = kv.put(put(&prefix)).await.map(drop);
-                    outcome.add(begun.elapsed(), result);
+                    outcome.lock().add(begun.elapsed(), result);
                 }
             });
         }
-        let mut whole = Outcome::default();
-        for outcome in workers.join_all().await {
-            whole.latencies.extend(outcome.latencies);
-            for (error, count) in outcome.errors {
-                *whole.errors.entry(error).or_default() += count;
-            }
-        }
+        workers.join_all().await;
+        let mut whole = std::mem::take(&mut *outcome.lock());
         whole.took = start.elapsed();
         bar.finish();
         whole
@@ -384,14 +376,8 @@ fn bar(voice: Voice, total: u64, keys_per_step: u64) -> (ProgressBar, u64) {
         return (progress::keys(voice, "writing", total), 1);
     }
     let bar = ProgressBar::new(total / keys_per_step);
-    let style =
-        ProgressStyle::with_template(" {pos} / {len} [{bar:40}] {percent}% {per_sec}, {eta} left");
-    let bar = bar.with_style(
-        style
-            .unwrap_or(ProgressStyle::default_bar())
-            .progress_chars("->_"),
-    );
-    (bar, keys_per_step)
+    let style = progress::style(" {pos} / {len} [{bar:40}] {percent}% {per_sec}, {eta} left");
+    (bar.with_style(style.progress_chars("->_")), keys_per_step)
 }
 
 /// Timeout for fetching `/metrics`.

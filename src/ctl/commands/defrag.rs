@@ -3,7 +3,7 @@
 use clap::Args;
 use kv_api::etcdserverpb::DefragmentRequest;
 use kv_base::text::format_duration;
-use kv_cli::failure::{Exit, Failure};
+use kv_cli::failure::Failure;
 use kv_client::Client;
 
 use crate::commands::endpoint::endpoints;
@@ -57,10 +57,6 @@ impl Defrag {
                 }
             }
         }
-        if failed {
-            Err(Failure::reported(Exit::Error))
-        } else {
-            Ok(())
-        }
+        Failure::reported_if(failed)
     }
 }

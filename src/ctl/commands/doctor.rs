@@ -1,7 +1,7 @@
 //! `doctor`: finds problems of a cluster, with evidence and a fix for each.
 
 use clap::Args;
-use kv_cli::failure::{Exit, Failure};
+use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::terminal::{Colour, Terminal};
 use kv_cli::{progress, terminal};
@@ -54,15 +54,11 @@ impl Doctor {
         let report = Report {
             findings,
             cluster,
-            terminal: context.terminal(),
+            terminal: Terminal::output(),
         };
         context.print(&report)?;
         let is_broken = |(_, finding): &(_, Finding)| finding.level == Level::Broken;
-        if report.findings.iter().any(is_broken) {
-            Err(Failure::reported(Exit::Error))
-        } else {
-            Ok(())
-        }
+        Failure::reported_if(report.findings.iter().any(is_broken))
     }
 }
 

@@ -10,7 +10,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_base::text::table::Grid;
 use kv_base::text::{format_duration, go};
-use kv_cli::failure::{Exit, Failure};
+use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::progress;
 use kv_client::Client;
@@ -125,10 +125,7 @@ async fn health(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
 
 async fn probe(endpoint: String, config: kv_client::Config) -> Report {
     let start = Instant::now();
-    let error = match ask(config).await {
-        Ok(alarms) => alarms,
-        Err(error) => error.to_string(),
-    };
+    let error = ask(config).await.unwrap_or_else(|error| error.to_string());
     Report {
         endpoint,
         took: start.elapsed(),
@@ -188,11 +185,7 @@ async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
         }
     }
     context.print(&status)?;
-    if status.silent.is_empty() {
-        Ok(())
-    } else {
-        Err(Failure::reported(Exit::Error))
-    }
+    Failure::reported_if(!status.silent.is_empty())
 }
 
 async fn hash_kv(
@@ -329,8 +322,18 @@ impl Status {
     }
 }
 
+/// Returns a member's role, as the tables show it.
+pub(crate) fn role(status: &StatusResponse) -> &'static str {
+    match status.leader {
+        0 => "no leader",
+        leader if leader == status.header.unwrap_or_default().member_id => "leader",
+        _ if status.is_learner => "learner",
+        _ => "follower",
+    }
+}
+
 /// Returns the columns of an endpoint's status for the `simple` and `table` formats.
-fn cells(endpoint: &str, status: &StatusResponse) -> Vec<String> {
+fn cells((endpoint, status): &(String, StatusResponse)) -> Vec<String> {
     let header = status.header.unwrap_or_default();
     let in_use = match status.db_size {
         0 => 0,
@@ -403,11 +406,7 @@ impl Render for Status {
                 "DOWNGRADE TARGET VERSION",
                 "DOWNGRADE ENABLED",
             ],
-            rows: self
-                .answers
-                .iter()
-                .map(|(endpoint, status)| cells(endpoint, status))
-                .collect(),
+            rows: self.answers.iter().map(cells).collect(),
         }
     }
 
@@ -420,12 +419,6 @@ impl Render for Status {
         let newest = newest.unwrap_or_default();
         let row = |(endpoint, status): &(String, StatusResponse)| {
             let id = status.header.unwrap_or_default().member_id;
-            let role = match status.leader {
-                0 => "no leader",
-                leader if leader == id => "leader",
-                _ if status.is_learner => "learner",
-                _ => "follower",
-            };
             // A member's status lists the alarms of all members. Strip the member IDs, and show each kind of alarm
             // once.
             let errors = status.errors.iter();
@@ -438,7 +431,7 @@ impl Render for Status {
             vec![
                 self.name(|member| member.id == id),
                 endpoint.clone(),
-                role.into(),
+                role(status).into(),
                 Vec::from_iter(errors).join(", "),
                 newest.saturating_sub(status.raft_applied_index).to_string(),
                 version,

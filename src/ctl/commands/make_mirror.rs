@@ -1,6 +1,5 @@
 //! `make-mirror`: copies keys to another cluster and follows their changes.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -92,19 +91,18 @@ impl MakeMirror {
         let source = context.client_without_timeout().await?;
         let target = Client::connect(destination).await;
         let target = target.map_err(|error| Failure::new(Exit::BadConnection, error))?;
-        let copied = Arc::new(AtomicU64::new(0));
         let mirror = Mirror {
             source,
             target: target.with_timeout(None).kv(),
             prefix: self.prefix.clone().into_bytes(),
             new_prefix: self.new_prefix(),
             max_ops: self.max_txn_ops.max(1) as usize,
-            copied: copied.clone(),
+            copied: AtomicU64::new(0),
             voice: context.voice,
         };
         tokio::select! {
             outcome = mirror.run(self.rev) => Ok(outcome?),
-            outcome = report(copied) => outcome,
+            outcome = report(&mirror.copied) => outcome,
         }
     }
 
@@ -142,7 +140,7 @@ impl MakeMirror {
 }
 
 /// Prints the number of copied keys periodically. Returns only if printing fails.
-async fn report(copied: Arc<AtomicU64>) -> Result<(), Failure> {
+async fn report(copied: &AtomicU64) -> Result<(), Failure> {
     loop {
         tokio::time::sleep(REPORT_EVERY).await;
         kv_cli::write(format!("{}\n", copied.load(Ordering::Relaxed)).as_bytes())?;
@@ -155,7 +153,7 @@ struct Mirror {
     prefix: Vec<u8>,
     new_prefix: Vec<u8>,
     max_ops: usize,
-    copied: Arc<AtomicU64>,
+    copied: AtomicU64,
     voice: Voice,
 }
 

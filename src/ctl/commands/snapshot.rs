@@ -120,7 +120,7 @@ async fn save(
     let maintenance = client.maintenance();
     let fetch = async {
         let responses = maintenance.snapshot(format).await;
-        let responses = responses.map_err(|error| interrupted(status_text(&error)))?;
+        let responses = responses.map_err(call_failed)?;
         let logger = [("logger", "client".to_string())];
         log_info("opened snapshot stream; downloading", &logger);
         log_info("fetching snapshot", &[("endpoint", endpoint.clone())]);
@@ -188,7 +188,7 @@ impl Part {
         let mut version = String::new();
         loop {
             let response = responses.next().await;
-            let response = response.map_err(|error| interrupted(status_text(&error)))?;
+            let response = response.map_err(call_failed)?;
             let Some(response) = response else {
                 bar.finish_and_clear();
                 return Ok((self, version));
@@ -198,8 +198,7 @@ impl Part {
             }
             bar.inc(response.blob.len() as u64);
             bar.set_length(bar.position() + response.remaining_bytes);
-            self.write(&response.blob)
-                .map_err(|error| interrupted(kv_cli::reason(&error)))?;
+            self.write(&response.blob).map_err(refused)?;
         }
     }
 
@@ -285,11 +284,11 @@ fn open_exclusive(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Formats an error with its gRPC code, even if it is a known etcd API error.
-fn status_text(error: &kv_client::Error) -> String {
+/// Reports an error with its gRPC code, even if it is a known etcd API error.
+fn call_failed(error: kv_client::Error) -> Failure {
     match error {
-        kv_client::Error::Status { .. } => error.status_text(),
-        other => other.to_string(),
+        kv_client::Error::Status { .. } => interrupted(error.status_text()),
+        other => interrupted(other),
     }
 }
 

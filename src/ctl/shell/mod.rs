@@ -15,7 +15,7 @@ use std::sync::atomic::AtomicBool;
 
 use clap::Args;
 use complete::Completer;
-use kv_cli::failure::{Exit, Failure};
+use kv_cli::failure::Failure;
 use kv_cli::parse;
 use kv_cli::parse::Line;
 use rustyline::error::ReadlineError;
@@ -185,10 +185,6 @@ impl Commands {
             }
             succeeded &= self.run(&line)?;
         }
-        if succeeded {
-            Ok(())
-        } else {
-            Err(Failure::reported(Exit::Error))
-        }
+        Failure::reported_if(!succeeded)
     }
 }

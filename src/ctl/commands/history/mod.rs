@@ -57,7 +57,7 @@ impl Output {
         // Reject an unsupported format before anything is changed.
         context.render(&Record(&|_| Value::Null))?;
         Ok(Output {
-            terminal: context.terminal(),
+            terminal: Terminal::output(),
             now: history::now(),
             is_text: context.format()? == Format::Simple,
             has_origins: history::has_origins(client).await?,

@@ -6,6 +6,7 @@ use kv_api::etcdserverpb::StatusResponse;
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
 
+use crate::commands::endpoint::role;
 use crate::doctor::{Cluster, Load, Node};
 
 pub(crate) fn members(cluster: &Cluster) -> Grid {
@@ -48,12 +49,6 @@ fn figures(cluster: &Cluster, node: &Node, status: &StatusResponse) -> Vec<Strin
     let writes = node
         .rate("etcd_mvcc_put_total")
         .zip(node.rate("etcd_mvcc_delete_total"));
-    let role = match node.id() {
-        _ if status.leader == 0 => "no leader",
-        Some(id) if id == status.leader => "leader",
-        _ if status.is_learner => "learner",
-        _ => "follower",
-    };
     let slowest = |name| {
         let seconds = node
             .metrics
@@ -70,7 +65,7 @@ fn figures(cluster: &Cluster, node: &Node, status: &StatusResponse) -> Vec<Strin
     let memory = now("process_resident_memory_bytes");
     vec![
         cluster.name_of(node),
-        role.into(),
+        role(status).into(),
         behind.to_string(),
         writes.map_or(String::new(), |(puts, deletes)| {
             format!("{:.0}", puts + deletes)

@@ -58,7 +58,7 @@ impl Top {
             let client = context.client_without_timeout().await?;
             changes = Some(Changes::watch(&client, prefix).await?);
         }
-        if context.terminal().is_none() || !context.is_interactive() {
+        if Terminal::output().is_none() || !context.is_interactive() {
             let cluster = Cluster::sample(&logged_in(&config).await).await;
             return context.write(self.tables(&cluster, changes.as_ref()).as_bytes());
         }

@@ -53,10 +53,7 @@ pub(super) async fn run(variables: Variables, context: &mut Context) -> Result<(
         match instruction(&line, &variables)? {
             Instruction::Watch(request, command) => {
                 let watcher = stream.start(request)?;
-                let printer = printer.clone();
-                watches.spawn("print events", async move {
-                    printer.follow(watcher, command).await
-                });
+                watches.spawn("print events", printer.follow(watcher, command));
             }
             Instruction::Progress => stream.request_progress(),
             Instruction::Invalid(text) => kv_cli::remark(text),

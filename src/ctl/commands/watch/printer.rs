@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::Arc;
 
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::WatchResponse;
@@ -19,23 +18,23 @@ use crate::render;
 use crate::render::{JsonStyle, Page, Render, RenderOptions};
 
 /// Prints watch responses in the `--write-out` format.
-#[derive(Clone)]
+#[derive(Clone, Copy)]
 pub(crate) struct Printer {
     format: Format,
     render_options: RenderOptions,
 }
 
 impl Printer {
-    pub(crate) fn new(context: &mut Context) -> Result<Arc<Printer>, Failure> {
-        Ok(Arc::new(Printer {
+    pub(crate) fn new(context: &mut Context) -> Result<Printer, Failure> {
+        Ok(Printer {
             format: context.format()?,
             render_options: context.render_options()?,
-        }))
+        })
     }
 
     /// Prints responses until the watch ends.
     pub(crate) async fn follow(
-        &self,
+        self,
         mut watcher: kv_client::Watcher,
         command: Vec<OsString>,
     ) -> Result<(), Failure> {
