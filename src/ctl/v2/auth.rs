@@ -86,11 +86,11 @@ async fn switch(client: &Client, action: &str) -> Result<(), Failure> {
 }
 
 fn page(group: &str, name: &str) -> String {
-    format!("/v2/auth/{group}/{}", escape(name, ""))
+    format!("/v2/auth/{group}s/{}", escape(name, ""))
 }
 
-async fn put(client: &Client, group: &str, name: &str, value: Value) -> Result<(), Failure> {
-    let ask = HttpRequest::new(Method::PUT, page(group, name)).json(&value);
+async fn put(client: &Client, path: String, value: Value) -> Result<(), Failure> {
+    let ask = HttpRequest::new(Method::PUT, path).json(&value);
     client.ask(ask).await.map_err(Error::report).map(drop)
 }
 
@@ -105,7 +105,7 @@ fn title(group: &str) -> String {
 }
 
 async fn remove(client: &Client, group: &str, name: &str) -> Result<(), Failure> {
-    let ask = HttpRequest::new(Method::DELETE, page(&format!("{group}s"), name));
+    let ask = HttpRequest::new(Method::DELETE, page(group, name));
     client.ask(ask).await.map_err(Error::report)?;
     say(format!("{} {name} removed", title(group)));
     Ok(())
@@ -113,10 +113,7 @@ async fn remove(client: &Client, group: &str, name: &str) -> Result<(), Failure>
 
 /// Fails if the user or role exists.
 async fn check_new(client: &Client, group: &str, name: &str) -> Result<(), Failure> {
-    match client
-        .ask(HttpRequest::get(page(&format!("{group}s"), name)))
-        .await
-    {
+    match client.ask(HttpRequest::get(page(group, name))).await {
         Ok(_) => Err(fail(format!("{} {name} already exists", title(group)))),
         Err(_) => Ok(()),
     }
@@ -126,22 +123,20 @@ async fn user(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
     match action {
         "list" => {
             let users: Users = get(client, "/v2/auth/users".into()).await?;
-            users
-                .users
-                .iter()
-                .flatten()
-                .for_each(|user| say(&user.user));
+            for user in users.users.unwrap_or_default() {
+                say(user.user);
+            }
         }
         "get" => {
-            let user: User = get(client, page("users", name)).await?;
+            let user: User = get(client, page("user", name)).await?;
             let roles: Vec<&str> = user.roles.iter().map(|role| role.role.as_str()).collect();
             say(format!("User: {}\nRoles:  {}", user.user, roles.join(" ")));
         }
         "passwd" => {
-            get::<User>(client, page("users", name)).await?;
+            get::<User>(client, page("user", name)).await?;
             let password = input::ask_password("New password: ")?;
             let value = json!({ "password": password, "user": name });
-            put(client, "users", name, value).await?;
+            put(client, page("user", name), value).await?;
             say("Password updated");
         }
         _ => {
@@ -149,7 +144,7 @@ async fn user(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
             check_new(client, "user", user).await?;
             let (user, password) = name_and_password(name, "New password: ")?;
             let value = json!({ "password": password, "user": user });
-            put(client, "users", &user, value).await?;
+            put(client, page("user", &user), value).await?;
             say(format!("User {user} created"));
         }
     }
@@ -162,14 +157,9 @@ async fn user_roles(line: &Line, name: &str, action: &str) -> Result<(), Failure
         return Err(fail("No roles specified; please use `--roles`"));
     }
     let client = Client::connect(line).await?;
-    get::<User>(&client, page("users", name)).await?;
-    put(
-        &client,
-        "users",
-        name,
-        json!({ action: roles, "user": name }),
-    )
-    .await?;
+    get::<User>(&client, page("user", name)).await?;
+    let change = json!({ action: roles, "user": name });
+    put(&client, page("user", name), change).await?;
     say(format!("User {name} updated"));
     Ok(())
 }
@@ -178,14 +168,12 @@ async fn role(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
     match action {
         "list" => {
             let roles: Roles = get(client, "/v2/auth/roles".into()).await?;
-            roles
-                .roles
-                .iter()
-                .flatten()
-                .for_each(|role| say(&role.role));
+            for role in roles.roles.unwrap_or_default() {
+                say(role.role);
+            }
         }
         "get" => {
-            let role: Role = get(client, page("roles", name)).await?;
+            let role: Role = get(client, page("role", name)).await?;
             let list = |patterns: &Option<Vec<String>>| {
                 let patterns = patterns.iter().flatten();
                 patterns
@@ -198,7 +186,7 @@ async fn role(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
         }
         _ => {
             check_new(client, "role", name).await?;
-            put(client, "roles", name, json!({ "role": name })).await?;
+            put(client, page("role", name), json!({ "role": name })).await?;
             say(format!("Role {name} created"));
         }
     }
@@ -225,15 +213,10 @@ async fn role_access(line: &Line, name: &str, action: &str) -> Result<(), Failur
         }
     };
     let client = Client::connect(line).await?;
-    get::<Role>(&client, page("roles", name)).await?;
+    get::<Role>(&client, page("role", name)).await?;
     let access = json!({ "kv": { "read": read, "write": write } });
-    put(
-        &client,
-        "roles",
-        name,
-        json!({ action: access, "role": name }),
-    )
-    .await?;
+    let change = json!({ action: access, "role": name });
+    put(&client, page("role", name), change).await?;
     say(format!("Role {name} updated"));
     Ok(())
 }

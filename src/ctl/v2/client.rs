@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::line::Line;
 use super::{BAD_CONNECTION, SERVER_ERROR, fail};
+use crate::flags::variable_name;
 use crate::input;
 
 const DEFAULT: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
@@ -105,9 +106,9 @@ pub(crate) struct Client {
 impl Client {
     /// Creates a client from the flags and their environment variables.
     pub(crate) async fn new(line: &Line) -> Result<Client, Failure> {
-        let endpoints = flag(line, "endpoints", &["ETCDCTL_ENDPOINTS"])
-            .or_else(|| flag(line, "endpoint", &["ETCDCTL_ENDPOINT"]))
-            .or_else(|| flag(line, "peers", &["ETCDCTL_PEERS"]));
+        let endpoints = flag(line, "endpoints")
+            .or_else(|| flag(line, "endpoint"))
+            .or_else(|| flag(line, "peers"));
         let endpoints = endpoints.unwrap_or_else(|| DEFAULT.into());
         let endpoints = endpoints.split(',').map(|url| {
             if url.contains("://") {
@@ -117,7 +118,7 @@ impl Client {
             }
         });
         let mut endpoints: Vec<String> = endpoints.collect();
-        if let Some(domain) = flag(line, "discovery-srv", &["ETCDCTL_DISCOVERY_SRV"]) {
+        if let Some(domain) = flag(line, "discovery-srv") {
             let name = std::env::var("ETCDCTL_DISCOVERY_SRV_NAME").unwrap_or_default();
             let found = discover(&domain, &name, true).await;
             (endpoints, _) = found.map_err(fail)?;
@@ -126,12 +127,12 @@ impl Client {
             Some(text) => go::parse_duration(text).map_err(fail),
             None => Ok(Duration::from_secs(default)),
         };
-        let login = flag(line, "username", &["ETCDCTL_USERNAME"]);
-        let file = |name, variable| flag(line, name, &[variable]).unwrap_or_default();
+        let login = flag(line, "username");
+        let file = |name| flag(line, name).unwrap_or_default();
         let (dialer, _) = Dialer::of_user(tls::Options {
-            cert: file("cert-file", "ETCDCTL_CERT_FILE"),
-            key: file("key-file", "ETCDCTL_KEY_FILE"),
-            trusted_ca: file("ca-file", "ETCDCTL_CA_FILE"),
+            cert: file("cert-file"),
+            key: file("key-file"),
+            trusted_ca: file("ca-file"),
             ..tls::Options::default()
         })
         .map_err(fail)?;
@@ -343,9 +344,9 @@ fn refusal(reply: &Reply) -> String {
 }
 
 /// Returns the value of a flag, or else of its environment variable.
-fn flag(line: &Line, name: &str, variables: &[&str]) -> Option<String> {
+fn flag(line: &Line, name: &str) -> Option<String> {
     let typed = line.get(name).map(str::to_string);
-    let variable = || variables.iter().find_map(|name| std::env::var(name).ok());
+    let variable = || std::env::var(variable_name(name)).ok();
     typed.or_else(variable).filter(|value| !value.is_empty())
 }
 

@@ -15,7 +15,7 @@ use super::{SERVER_ERROR, bad_args, fail};
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Node {
     pub(crate) key: String,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) dir: bool,
     pub(crate) value: String,
     pub(crate) nodes: Option<Vec<Node>>,
@@ -25,10 +25,6 @@ pub(crate) struct Node {
     pub(crate) expiration: Option<String>,
     #[serde(skip_serializing_if = "is_zero")]
     pub(crate) ttl: i64,
-}
-
-fn is_false(on: &bool) -> bool {
-    !on
 }
 
 fn is_zero(number: &i64) -> bool {
@@ -147,14 +143,17 @@ fn query(options: &[(&str, bool)]) -> String {
     on.join("&")
 }
 
+async fn read(key: &str, line: &Line, client: &Client) -> Result<Answer, Failure> {
+    let query = query(&[
+        ("quorum", line.is_on("quorum")),
+        ("recursive", line.is_on("recursive")),
+        ("sorted", line.is_on("sort")),
+    ]);
+    ask(client, HttpRequest::get(format!("{}?{query}", path(key)))).await
+}
+
 async fn get(line: &Line, client: &Client) -> Result<(), Failure> {
-    let (sort, quorum) = (line.is_on("sort"), line.is_on("quorum"));
-    let query = query(&[("quorum", quorum), ("sorted", sort)]);
-    let answer = ask(
-        client,
-        HttpRequest::get(format!("{}?{query}", path(key(line)?))),
-    )
-    .await?;
+    let answer = read(key(line)?, line, client).await?;
     if answer.node.dir {
         return Err(fail(format!("{}: is a directory", answer.node.key)));
     }
@@ -163,12 +162,7 @@ async fn get(line: &Line, client: &Client) -> Result<(), Failure> {
 
 async fn list(line: &Line, client: &Client) -> Result<(), Failure> {
     let key = line.args.first().map_or("/", String::as_str);
-    let query = query(&[
-        ("quorum", line.is_on("quorum")),
-        ("recursive", line.is_on("recursive")),
-        ("sorted", line.is_on("sort")),
-    ]);
-    let answer = ask(client, HttpRequest::get(format!("{}?{query}", path(key)))).await?;
+    let answer = read(key, line, client).await?;
     if format(line) == "json" {
         return answer.print("json");
     }
