@@ -79,7 +79,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Voice::Own => flags::parse_with_port(&words, &environment),
     };
     let typed = match request {
-        Ok(flags::Request::Run(typed)) => typed,
+        Ok(flags::Request::Run(typed)) => *typed,
         Ok(flags::Request::Version) => {
             kv_cli::show(&version_text());
             return ExitCode::from(OK);

@@ -280,7 +280,7 @@ impl Side {
         if !options.is_empty() {
             info!(
                 "tls-info" = %options,
-                "cipher-suites" = config.logged.cipher_suites,
+                "cipher-suites" = config.cipher_suites.join(","),
                 "starting with {name} TLS"
             );
         }

@@ -56,7 +56,7 @@ impl Config {
 
 /// Parses `--join`. An address without a scheme gets that of this member's peer URL, and by default port 2380.
 pub(super) fn join_urls(typed: &FlagValues) -> Result<Vec<Url>, String> {
-    let own = typed.urls("initial-advertise-peer-urls");
+    let own = &typed.advertise_peer;
     let is_secure = own.iter().any(Url::is_secure);
     let scheme = if is_secure { "https" } else { "http" };
     let parse = |address: &str| {
@@ -73,7 +73,7 @@ pub(super) fn join_urls(typed: &FlagValues) -> Result<Vec<Url>, String> {
             format!("invalid --join {address:?}: {error}; expected a peer URL or host[:port]")
         })
     };
-    match typed.text("join") {
+    match typed.join.as_str() {
         "" => Ok(Vec::new()),
         text if text.split(',').any(|address| address.trim().is_empty()) => {
             Err(format!("invalid --join {text:?}: remove the empty address"))

@@ -10,7 +10,7 @@ use super::{FlagValues, host};
 /// A larger `--quota-backend-bytes` causes a warning, as in etcd.
 const MAX_QUOTA: i64 = 8 << 30;
 /// A larger `--max-request-bytes` causes a warning, as in etcd.
-const RECOMMENDED_MAX_REQUEST: u64 = 10 << 20;
+const RECOMMENDED_MAX_REQUEST: usize = 10 << 20;
 
 /// Rejects flags that contradict each other. The checks run in the same order as in etcd.
 pub(crate) fn combinations(typed: &FlagValues) -> Result<(), String> {
@@ -19,7 +19,7 @@ pub(crate) fn combinations(typed: &FlagValues) -> Result<(), String> {
     bootstrap(typed)?;
     timing(typed)?;
     // Only a member needs `--advertise-client-urls`. A v2 proxy does not.
-    if typed.urls("advertise-client-urls").is_empty() && typed.text("proxy") == "off" {
+    if typed.advertise_client.is_empty() && typed.proxy_mode == "off" {
         return Err(
             "--advertise-client-urls is required when --listen-client-urls is set explicitly"
                 .into(),
@@ -30,33 +30,30 @@ pub(crate) fn combinations(typed: &FlagValues) -> Result<(), String> {
 
 fn addresses(typed: &FlagValues) -> Result<(), String> {
     let listening = [
-        "listen-peer-urls",
-        "listen-client-urls",
-        "listen-client-http-urls",
-        "listen-metrics-urls",
+        &typed.listen_peer,
+        &typed.listen_client,
+        &typed.listen_client_http,
+        &typed.listen_metrics,
     ];
-    for url in listening.iter().flat_map(|name| typed.urls(name)) {
+    for url in listening.into_iter().flatten() {
         if !url.can_be_bound() {
             return Err(format!("expected IP in URL for binding ({url})"));
         }
     }
-    let hostless = |name: &str| typed.urls(name).iter().find(|url| url.host().is_empty());
-    if let Some(url) = hostless("initial-advertise-peer-urls") {
+    let hostless = |url: &&Url| url.host().is_empty();
+    if let Some(url) = typed.advertise_peer.iter().find(hostless) {
         return Err(format!(
             r#"--initial-advertise-peer-urls "{url}" must be "host:port" (unexpected empty host ({url}))"#
         ));
     }
     let unreachable = |url: &&Url| url.host().is_empty() && !url.is_unix();
-    if let Some(url) = typed.urls("advertise-client-urls").iter().find(unreachable) {
+    if let Some(url) = typed.advertise_client.iter().find(unreachable) {
         return Err(format!(
             r#"--advertise-client-urls "{url}" must be in the format "host:port", "unix:/path/to/socket" or "unixs:/path/to/socket" (unexpected empty host ({url}))"#
         ));
     }
-    let both = typed
-        .urls("listen-client-http-urls")
-        .iter()
-        .find(|url| typed.urls("listen-client-urls").contains(url));
-    if let Some(url) = both {
+    let serves_grpc = |url: &&Url| typed.listen_client.contains(url);
+    if let Some(url) = typed.listen_client_http.iter().find(serves_grpc) {
         return Err(format!(
             "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {url}"
         ));
@@ -65,31 +62,24 @@ fn addresses(typed: &FlagValues) -> Result<(), String> {
 }
 
 fn bootstrap(typed: &FlagValues) -> Result<(), String> {
-    let state = typed.text("initial-cluster-state");
-    if !matches!(state, "new" | "existing") {
-        return Err(format!("unexpected clusterState {state:?}"));
-    }
-    let (endpoints, token) = (
-        typed.list("discovery-endpoints"),
-        typed.text("discovery-token"),
-    );
+    let (endpoints, token) = (&typed.discovery_endpoints, &typed.discovery_token);
     let sources = [
-        !typed.text("initial-cluster").is_empty() && typed.is_explicit("initial-cluster"),
-        !typed.text("discovery-srv").is_empty(),
-        !typed.text("discovery").is_empty(),
+        !typed.initial_cluster.is_empty() && typed.explicit.initial_cluster,
+        !typed.discovery_srv.is_empty(),
+        !typed.discovery_url.is_empty(),
         !endpoints.is_empty(),
     ];
     if sources.iter().filter(|given| **given).count() > 1 {
         return Err("multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\"".into());
     }
-    if typed.bool("init") && (typed.text("join").is_empty() || typed.bool("force-new-cluster")) {
+    if typed.init && (typed.join.is_empty() || typed.force_new_cluster) {
         return Err("--init needs --join with the addresses of all members, and excludes --force-new-cluster".into());
     }
-    if !typed.text("join").is_empty() {
+    if !typed.join.is_empty() {
         if sources.contains(&true) {
             return Err("--join cannot be combined with --initial-cluster or discovery, which create a cluster; remove one of them".into());
         }
-        if typed.text("name") == DEFAULT_NAME {
+        if typed.name == DEFAULT_NAME {
             return Err("--join needs --name or --host: give each member a name of its own, and a replacement the name of the dead member".into());
         }
     }
@@ -103,8 +93,8 @@ fn bootstrap(typed: &FlagValues) -> Result<(), String> {
 }
 
 fn timing(typed: &FlagValues) -> Result<(), String> {
-    let heartbeat = typed.uint("heartbeat-interval");
-    let election = typed.uint("election-timeout");
+    let heartbeat = typed.heartbeat.as_millis() as u64;
+    let election = typed.election.as_millis() as u64;
     if heartbeat == 0 {
         return Err("--heartbeat-interval must be >0 (set to 0ms)".into());
     }
@@ -129,49 +119,49 @@ pub(crate) fn default_warnings(typed: &FlagValues, voice: Voice) -> Vec<String> 
     texts_that_apply(&[
         (
             // Only the `etcd` program logs this warning: it is about Go's HTTP/2 server, and does not apply to kv.
-            typed.urls("listen-client-http-urls").is_empty() && voice == Voice::Etcd,
+            typed.listen_client_http.is_empty() && voice == Voice::Etcd,
             "Running http and grpc server on single port. This is not recommended for production.",
         ),
         (
-            typed.text("name") == DEFAULT_NAME,
+            typed.name == DEFAULT_NAME,
             "it isn't recommended to use default name, please set a value for --name. Note that etcd might run into issue when multiple members have the same default name",
         ),
     ])
 }
 
 pub(crate) fn warnings(typed: &FlagValues) -> Vec<String> {
-    let mut warnings: Vec<String> = typed.renamed().collect();
+    let mut warnings = typed.renamed.clone();
     warnings.extend(texts_that_apply(&[
         (
-            typed.is_explicit("max-snapshots"),
+            typed.explicit.max_snapshots,
             "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.",
         ),
         (
-            typed.text("logger") == "capnslog",
+            typed.logger == "capnslog",
             "--logger=capnslog is removed in v3.5; using --logger=zap; for similar output, add --log-format=console",
         ),
         (
-            typed.is_explicit("v2-deprecation"),
+            typed.explicit.v2_deprecation,
             "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is enforced, ignoring user input.",
         ),
         (
-            !BCRYPT_COSTS.contains(&typed.uint("bcrypt-cost")),
+            !BCRYPT_COSTS.contains(&typed.bcrypt_cost),
             "use default bcrypt cost instead of the invalid given cost",
         ),
         (
-            typed.int("quota-backend-bytes") > MAX_QUOTA,
+            typed.quota_backend_bytes > MAX_QUOTA,
             "quota exceeds the maximum value",
         ),
         (
-            typed.uint("max-request-bytes") > RECOMMENDED_MAX_REQUEST,
+            typed.max_request_bytes > RECOMMENDED_MAX_REQUEST,
             "exceeded recommended request limit",
         ),
         (
-            typed.bool("enable-pprof"),
+            typed.enable_pprof,
             "--enable-pprof has no effect, because there is no Go runtime; profile this process with `perf record --pid`",
         ),
         (
-            typed.bool("unsafe-no-fsync"),
+            typed.unsafe_no_fsync,
             "running with --unsafe-no-fsync: data is lost when the machine loses power",
         ),
     ]));

@@ -408,19 +408,16 @@ experimental-initial-corrupt-check: true
 experimental-watch-progress-notify-interval: 5000000000
 ";
         let typed = read(text).expect("a good file");
-        assert_eq!(typed.text("name"), "from-file");
-        assert!(!typed.is_explicit("data-dir"));
-        assert_eq!(typed.urls("listen-client-urls").len(), 2);
-        assert_eq!(typed.int("quota-backend-bytes"), 4 << 30);
-        assert_eq!(
-            typed.duration("watch-progress-notify-interval"),
-            5_000_000_000
-        );
-        assert_eq!(typed.list("feature-gates"), ["InitialCorruptCheck=true"]);
-        assert_eq!(typed.list("log-outputs"), ["stderr", "a.log"]);
-        assert!(!typed.bool("pre-vote") && typed.bool("socket-reuse-port"));
+        assert_eq!(typed.name, "from-file");
+        assert!(!typed.explicit.data_dir);
+        assert_eq!(typed.listen_client.len(), 2);
+        assert_eq!(typed.quota_backend_bytes, 4 << 30);
+        assert_eq!(typed.progress_interval.as_nanos(), 5_000_000_000);
+        assert_eq!(typed.feature_gates, ["InitialCorruptCheck=true"]);
+        assert_eq!(typed.log_outputs, ["stderr", "a.log"]);
+        assert!(!typed.pre_vote && typed.reuse_port);
         let json = read(r#"{"name": "j", "max-txn-ops": 3}"#).expect("a good file");
-        assert_eq!((json.text("name"), json.uint("max-txn-ops")), ("j", 3));
+        assert_eq!((&*json.name, json.max_txn_ops), ("j", 3));
         assert!(read("").is_ok());
     }
 
@@ -439,12 +436,12 @@ discovery-config:
     secure: {insecure-transport: off}
 ";
         let typed = read(text).expect("a good file");
-        assert!(!typed.bool("pre-vote"));
-        assert!(typed.bool("peer-client-cert-auth"));
-        assert_eq!(typed.int("quota-backend-bytes"), 8 << 30);
-        assert_eq!(typed.text("discovery-token"), "t");
-        assert_eq!(typed.list("discovery-endpoints"), ["a:1"]);
-        assert!(!typed.bool("discovery-insecure-transport"));
+        assert!(!typed.pre_vote);
+        assert!(typed.peer_client_cert_auth);
+        assert_eq!(typed.quota_backend_bytes, 8 << 30);
+        assert_eq!(typed.discovery_token, "t");
+        assert_eq!(typed.discovery_endpoints, ["a:1"]);
+        assert!(!typed.discovery_insecure_transport);
     }
 
     #[test]
@@ -457,9 +454,14 @@ client-transport-security:
 <<: {name: n}
 ";
         let typed = read(text).expect("a good file");
-        let texts = ["cert-file", "key-file", "trusted-ca-file", "name"];
-        assert_eq!(texts.map(|flag| typed.text(flag)), ["own", "k", "ca", "n"]);
-        assert!(typed.bool("client-cert-auth"));
+        let texts = [
+            typed.cert_file,
+            typed.key_file,
+            typed.trusted_ca_file,
+            typed.name,
+        ];
+        assert_eq!(texts, ["own", "k", "ca", "n"]);
+        assert!(typed.client_cert_auth);
     }
 
     /// The file that RKE2 writes, with the flag names of etcd 3.5.
@@ -573,9 +575,9 @@ peer-transport-security: {ca-file: a, peer-client-cert-auth: false}
 discovery-config: {client: {max-request-bytes: 5}}
 ";
         let typed = read(text).expect("a good file");
-        assert_eq!(typed.uint("snapshot-catchup-entries"), 5);
-        assert_eq!(typed.text("peer-trusted-ca-file"), "a");
-        assert!(!typed.bool("peer-client-cert-auth"));
+        assert_eq!(typed.catchup_entries, 5);
+        assert_eq!(typed.peer_trusted_ca_file, "a");
+        assert!(!typed.peer_client_cert_auth);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use kv_net::Url;
 
 use super::FlagValues;
-use crate::flags::Value;
+use super::convert::discovery;
 
 pub(crate) const DEFAULT_NAME: &str = "default";
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";
@@ -11,65 +11,36 @@ const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
 
 /// Derives defaults from other flags. This does not apply to a configuration file.
 pub(crate) fn derive_defaults(typed: &mut FlagValues) {
-    if typed.is_explicit("listen-client-urls") && !typed.is_explicit("advertise-client-urls") {
-        typed.replace("advertise-client-urls", Value::Urls(Vec::new()));
+    if typed.explicit.listen_client && !typed.explicit.advertise_client {
+        typed.advertise_client.clear();
     }
-    let discovery = [
-        "discovery",
-        "discovery-srv",
-        "discovery-srv-name",
-        "discovery-endpoints",
-    ];
-    let is_given = |name: &&str| match *name {
-        "discovery-endpoints" => !typed.list(name).is_empty(),
-        name => !typed.text(name).is_empty(),
-    };
-    if discovery.iter().any(is_given) && !typed.is_explicit("initial-cluster") {
-        typed.replace("initial-cluster", Value::Text(String::new()));
+    let has_discovery = discovery(typed).is_some() || !typed.discovery_srv_name.is_empty();
+    if has_discovery && !typed.explicit.initial_cluster {
+        typed.initial_cluster.clear();
     }
 }
 
 /// If the server listens on `0.0.0.0`, replaces its default advertised URLs with `host`, this machine's address, and
 /// returns true. Also applies `--host`, and puts the member's name and URLs into the default `--initial-cluster`.
 pub(crate) fn use_default_host(typed: &mut FlagValues, host: Option<&str>) -> bool {
-    let host = host.filter(|_| typed.list("host").is_empty());
+    let host = host.filter(|_| typed.host.is_empty());
     let mut used = false;
-    let pairs = [
-        (
-            "listen-peer-urls",
-            "initial-advertise-peer-urls",
-            DEFAULT_PEER_URL,
-        ),
-        (
-            "listen-client-urls",
-            "advertise-client-urls",
-            DEFAULT_CLIENT_URL,
-        ),
-    ];
-    for (listen, advertise, default) in pairs {
-        let everywhere = typed
-            .urls(listen)
-            .first()
-            .filter(|url| url.host() == "0.0.0.0");
-        let untouched = matches!(typed.urls(advertise), [url] if url.to_string() == default);
+    let mut replace = |listen: &[Url], advertise: &mut Vec<Url>, default: &str| {
+        let everywhere = listen.first().filter(|url| url.host() == "0.0.0.0");
+        let untouched = matches!(&advertise[..], [url] if url.to_string() == default);
         if let (Some(host), Some(url), true) = (host, everywhere, untouched) {
-            let url = Url::parse(&format!("http://{host}:{}", url.port()));
-            typed.replace(advertise, Value::Urls(url.into_iter().collect()));
+            *advertise = Vec::from_iter(Url::parse(&format!("http://{host}:{}", url.port())));
             used = true;
         }
-    }
+    };
+    let (peer, client) = (&mut typed.advertise_peer, &mut typed.advertise_client);
+    replace(&typed.listen_peer, peer, DEFAULT_PEER_URL);
+    replace(&typed.listen_client, client, DEFAULT_CLIENT_URL);
     let has_derived_urls = super::host::derive_urls(typed);
     let default_cluster = format!("{DEFAULT_NAME}={DEFAULT_PEER_URL}");
-    let name = typed.text("name");
-    if (name != DEFAULT_NAME || has_derived_urls)
-        && typed.text("initial-cluster") == default_cluster
-    {
-        let parts: Vec<String> = typed
-            .urls("initial-advertise-peer-urls")
-            .iter()
-            .map(|url| format!("{name}={url}"))
-            .collect();
-        typed.replace("initial-cluster", Value::Text(parts.join(",")));
+    let name = &typed.name;
+    if (name != DEFAULT_NAME || has_derived_urls) && typed.initial_cluster == default_cluster {
+        typed.initial_cluster = typed.own_entries(name);
     }
     used
 }

@@ -19,7 +19,7 @@ pub(crate) struct Gates {
 /// Returns the state of every gate. A gate set by name overrides `AllAlpha` and `AllBeta`.
 pub(crate) fn read(typed: &FlagValues) -> Result<Gates, String> {
     let given = |gate: &str| {
-        let last_first = typed.list("feature-gates").iter().rev();
+        let last_first = typed.feature_gates.iter().rev();
         let mut pairs = last_first.filter_map(|item| item.split_once('='));
         pairs.find_map(|(name, on)| (name == gate).then_some(on == "true"))
     };

@@ -6,92 +6,61 @@ use kv_net::Url;
 use kv_net::tls::{Issuance, Options, Port};
 
 use super::FlagValues;
-use crate::flags::Value;
 
 /// The flags of the client port or the peer port.
-pub(super) struct PortFlags {
+pub(super) struct PortFlags<'a> {
+    typed: &'a FlagValues,
     port: Port,
     number: u16,
-    listen: &'static str,
-    advertise: &'static str,
-    /// The prefix of the flags for TLS.
-    prefix: &'static str,
+    advertise: &'a [Url],
+    auto_tls: bool,
+    tls: Options,
 }
-
-pub(super) const CLIENT: PortFlags = PortFlags {
-    port: Port::Client,
-    number: 2379,
-    listen: "listen-client-urls",
-    advertise: "advertise-client-urls",
-    prefix: "",
-};
-
-pub(super) const PEER: PortFlags = PortFlags {
-    port: Port::Peer,
-    number: 2380,
-    listen: "listen-peer-urls",
-    advertise: "initial-advertise-peer-urls",
-    prefix: "peer-",
-};
 
 /// Sets the name and the URL flags that the user has not set. Returns false if there is neither a host nor a cluster key.
 pub(super) fn derive_urls(typed: &mut FlagValues) -> bool {
-    if typed.list("host").is_empty() && !has_key(typed) {
+    if typed.host.is_empty() && !has_key(typed) {
         return false;
     }
-    if let Some(host) = typed
-        .list("host")
-        .first()
-        .filter(|_| !typed.is_explicit("name"))
-    {
-        let name = unbracketed(host).to_string();
+    if let Some(host) = typed.host.first().filter(|_| !typed.explicit.name) {
+        typed.name = unbracketed(host).to_string();
         // A changed host must find the old data. Only members on loopback addresses share a working directory.
-        if typed.text("data-dir").is_empty() && !name.starts_with("127.") {
-            typed.replace("data-dir", Value::Text("default.etcd".into()));
+        if typed.data_dir.is_empty() && !typed.name.starts_with("127.") {
+            typed.data_dir = "default.etcd".into();
         }
-        typed.replace("name", Value::Text(name));
     }
-    for flags in [CLIENT, PEER] {
-        let advertised = flags.urls(typed, flags.advertise);
-        let mut listening = flags.urls(typed, flags.listen);
-        // A name may resolve to an address that is not this machine's, or may not resolve yet.
-        if !listening.iter().all(Url::can_be_bound) {
-            listening = Vec::from_iter(url(flags.scheme(typed), "0.0.0.0", flags.number));
-        }
-        // Commands on this machine connect to localhost. Members on other loopback addresses could not share it.
-        let is_remote = |url: &Url| {
-            url.host()
-                .parse()
-                .is_ok_and(|ip: IpAddr| !ip.is_loopback() && !ip.is_unspecified())
-        };
-        if flags.port == Port::Client && listening.iter().all(is_remote) {
-            listening.extend(url(flags.scheme(typed), "127.0.0.1", flags.number));
-        }
-        for (name, urls) in [(flags.listen, listening), (flags.advertise, advertised)] {
-            if !typed.is_explicit(name) {
-                typed.replace(name, Value::Urls(urls));
-            }
-        }
+    if !typed.explicit.listen_client {
+        typed.listen_client = PortFlags::client(typed).listen_urls(&typed.listen_client);
+    }
+    if !typed.explicit.advertise_client {
+        typed.advertise_client = PortFlags::client(typed).urls(&typed.advertise_client);
+    }
+    if !typed.explicit.listen_peer {
+        typed.listen_peer = PortFlags::peer(typed).listen_urls(&typed.listen_peer);
+    }
+    if !typed.explicit.advertise_peer {
+        typed.advertise_peer = PortFlags::peer(typed).urls(&typed.advertise_peer);
     }
     true
 }
 
 /// Rejects an invalid host, and a URL without TLS on a port that uses the cluster key.
 pub(super) fn check(typed: &FlagValues) -> Result<(), String> {
-    if let Some(host) = typed.list("host").iter().find(|host| !is_valid(host)) {
+    if let Some(host) = typed.host.iter().find(|host| !is_valid(host)) {
         return Err(format!(
             "invalid --host {host:?}: expected a name or an IP address at which others reach this machine, without a scheme or port"
         ));
     }
+    let (client, peer) = (&PortFlags::client(typed), &PortFlags::peer(typed));
     let lists = [
-        (CLIENT, CLIENT.listen),
-        (CLIENT, CLIENT.advertise),
-        (CLIENT, "listen-client-http-urls"),
-        (PEER, PEER.listen),
-        (PEER, PEER.advertise),
+        (client, "listen-client-urls", &typed.listen_client),
+        (client, "advertise-client-urls", &typed.advertise_client),
+        (client, "listen-client-http-urls", &typed.listen_client_http),
+        (peer, "listen-peer-urls", &typed.listen_peer),
+        (peer, "initial-advertise-peer-urls", &typed.advertise_peer),
     ];
-    for (_, name) in lists.iter().filter(|(flags, _)| flags.uses_key(typed)) {
-        if let Some(url) = typed.urls(name).iter().find(|url| !url.is_secure()) {
+    for (_, name, urls) in lists.iter().filter(|(port, ..)| port.uses_key()) {
+        if let Some(url) = urls.iter().find(|url| !url.is_secure()) {
             return Err(format!(
                 "--cluster-key-file requires TLS, but --{name} has {url}; use https, or --listen-metrics-urls for probes without TLS"
             ));
@@ -100,54 +69,118 @@ pub(super) fn check(typed: &FlagValues) -> Result<(), String> {
     Ok(())
 }
 
-impl PortFlags {
-    /// Adds the cluster key to the TLS options of this port, unless the port has certificates of its own.
-    pub(super) fn add_key(&self, typed: &FlagValues, options: Options) -> Options {
-        if !self.uses_key(typed) {
-            return options;
+impl PortFlags<'_> {
+    pub(super) fn client(typed: &FlagValues) -> PortFlags<'_> {
+        PortFlags {
+            typed,
+            port: Port::Client,
+            number: 2379,
+            advertise: &typed.advertise_client,
+            auto_tls: typed.auto_tls,
+            tls: Options {
+                cert: typed.cert_file.clone(),
+                key: typed.key_file.clone(),
+                client_cert: typed.client_cert_file.clone(),
+                client_key: typed.client_key_file.clone(),
+                trusted_ca: typed.trusted_ca_file.clone(),
+                client_cert_auth: typed.client_cert_auth,
+                crl: typed.client_crl_file.clone(),
+                allowed_cns: typed.client_cert_allowed_cn.clone(),
+                allowed_hosts: typed.client_cert_allowed_hostname.clone(),
+                skip_address: typed.client_skip_client_san_verification,
+                ..Options::default()
+            },
         }
-        let advertised = typed.urls(self.advertise).iter().map(Url::host);
-        let given = typed.list("host").iter().map(|host| unbracketed(host));
+    }
+
+    pub(super) fn peer(typed: &FlagValues) -> PortFlags<'_> {
+        PortFlags {
+            typed,
+            port: Port::Peer,
+            number: 2380,
+            advertise: &typed.advertise_peer,
+            auto_tls: typed.peer_auto_tls,
+            tls: Options {
+                cert: typed.peer_cert_file.clone(),
+                key: typed.peer_key_file.clone(),
+                client_cert: typed.peer_client_cert_file.clone(),
+                client_key: typed.peer_client_key_file.clone(),
+                trusted_ca: typed.peer_trusted_ca_file.clone(),
+                client_cert_auth: typed.peer_client_cert_auth,
+                crl: typed.peer_crl_file.clone(),
+                allowed_cns: typed.peer_cert_allowed_cn.clone(),
+                allowed_hosts: typed.peer_cert_allowed_hostname.clone(),
+                skip_address: typed.peer_skip_client_san_verification,
+                // With DNS discovery and no trusted CA file, peer certificates must be valid for the SRV domain.
+                server_name: match typed.peer_trusted_ca_file.as_str() {
+                    "" => typed.discovery_srv.clone(),
+                    _ => String::new(),
+                },
+                ..Options::default()
+            },
+        }
+    }
+
+    /// Returns the TLS options of this port. They have the cluster key, unless the port has certificates of its own.
+    pub(super) fn into_tls(self) -> Options {
+        if !self.uses_key() {
+            return self.tls;
+        }
+        let advertised = self.advertise.iter().map(Url::host);
+        let given = self.typed.host.iter().map(|host| unbracketed(host));
         let mut hosts = Vec::from_iter(advertised.chain(given).map(String::from));
         hosts.sort();
         hosts.dedup();
-        options.with_cluster_key(Issuance {
+        self.tls.with_cluster_key(Issuance {
             user: "",
-            path: typed.text("cluster-key-file").to_string(),
+            path: self.typed.cluster_key_file.clone(),
             port: self.port,
             hosts,
         })
     }
 
-    fn uses_key(&self, typed: &FlagValues) -> bool {
-        let files = ["key-file", "client-cert-file", "trusted-ca-file"];
-        let has_file = files.iter().any(|name| self.has(typed, name));
-        has_key(typed) && !self.has_certificate(typed) && !has_file
+    fn uses_key(&self) -> bool {
+        let files = [&self.tls.key, &self.tls.client_cert, &self.tls.trusted_ca];
+        let has_file = files.iter().any(|file| !file.is_empty());
+        has_key(self.typed) && !self.has_certificate() && !has_file
     }
 
-    fn has_certificate(&self, typed: &FlagValues) -> bool {
-        self.has(typed, "cert-file") || typed.bool(&format!("{}auto-tls", self.prefix))
+    fn has_certificate(&self) -> bool {
+        !self.tls.cert.is_empty() || self.auto_tls
     }
 
-    fn has(&self, typed: &FlagValues, name: &str) -> bool {
-        !typed.text(&format!("{}{name}", self.prefix)).is_empty()
-    }
-
-    fn scheme(&self, typed: &FlagValues) -> &'static str {
-        if has_key(typed) || self.has_certificate(typed) {
+    fn scheme(&self) -> &'static str {
+        if has_key(self.typed) || self.has_certificate() {
             "https"
         } else {
             "http"
         }
     }
 
-    /// Returns a URL for each `--host`. Without that flag, returns the default of the flag `name` with TLS.
-    fn urls(&self, typed: &FlagValues, name: &str) -> Vec<Url> {
-        let scheme = self.scheme(typed);
+    fn listen_urls(&self, defaults: &[Url]) -> Vec<Url> {
+        let mut urls = self.urls(defaults);
+        // A name may resolve to an address that is not this machine's, or may not resolve yet.
+        if !urls.iter().all(Url::can_be_bound) {
+            urls = Vec::from_iter(url(self.scheme(), "0.0.0.0", self.number));
+        }
+        // Commands on this machine connect to localhost. Members on other loopback addresses could not share it.
+        let is_remote = |ip: IpAddr| !ip.is_loopback() && !ip.is_unspecified();
+        let are_remote = urls
+            .iter()
+            .all(|url| url.host().parse().is_ok_and(is_remote));
+        if self.port == Port::Client && are_remote {
+            urls.extend(url(self.scheme(), "127.0.0.1", self.number));
+        }
+        urls
+    }
+
+    /// Returns a URL for each `--host`. Without that flag, returns the `defaults` with TLS.
+    fn urls(&self, defaults: &[Url]) -> Vec<Url> {
+        let scheme = self.scheme();
         let of_host = |host: &String| url(scheme, unbracketed(host), self.number);
         let of_default = |old: &Url| Url::parse(&format!("{scheme}://{}", old.address())).ok();
-        let mut urls: Vec<Url> = match typed.list("host") {
-            [] => typed.urls(name).iter().filter_map(of_default).collect(),
+        let mut urls: Vec<Url> = match &self.typed.host[..] {
+            [] => defaults.iter().filter_map(of_default).collect(),
             hosts => hosts.iter().filter_map(of_host).collect(),
         };
         urls.sort();
@@ -157,7 +190,7 @@ impl PortFlags {
 }
 
 fn has_key(typed: &FlagValues) -> bool {
-    !typed.text("cluster-key-file").is_empty()
+    !typed.cluster_key_file.is_empty()
 }
 
 fn url(scheme: &str, host: &str, port: u16) -> Option<Url> {
@@ -230,7 +263,7 @@ mod tests {
     fn host_is_the_name_but_does_not_move_the_data() {
         for (host, dir) in [("a", "default.etcd"), ("127.0.0.2", "127.0.0.2.etcd")] {
             let config = config(&format!("--host={host}"));
-            assert_eq!((&*config.name, config.data_dir), (host, dir.into()));
+            assert_eq!((&*config.flags.name, config.data_dir), (host, dir.into()));
         }
     }
 

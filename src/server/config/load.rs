@@ -64,13 +64,8 @@ pub(crate) fn configure(
             let mut file = from_file(&path)?;
             // These two are commands for one start, so they do not belong in the file. etcd ignores the second, and an
             // old service may still have it.
-            for name in ["init", "force-new-cluster"] {
-                let is_ignored = name != "init" && voice == Voice::Etcd;
-                file.replace(
-                    name,
-                    flags::Value::Bool(typed.bool(name) && !is_ignored || file.bool(name)),
-                );
-            }
+            file.init |= typed.init;
+            file.force_new_cluster |= typed.force_new_cluster && voice != Voice::Etcd;
             file
         }
         None => from_environment(typed, environment, is_at_terminal)?,
@@ -79,9 +74,9 @@ pub(crate) fn configure(
         LogRefusal::Level(_) => ConfigError::Level(refusal.to_string()),
         LogRefusal::Flags(reason) => early(reason),
     })?;
-    let log_flags = ["logger", "log-outputs", "log-level", "log-format"];
-    let keeps_terminal_log =
-        is_at_terminal && !log_flags.iter().any(|flag| typed.is_explicit(flag));
+    let given = &typed.explicit;
+    let has_log_flag = given.logger || given.log_outputs || given.log_level || given.log_format;
+    let keeps_terminal_log = is_at_terminal && !has_log_flag;
     if !keeps_terminal_log && let Err(error) = telemetry::configure(logging) {
         return Err(early(os_text(&error)));
     }
@@ -98,33 +93,26 @@ pub(crate) fn configure(
 }
 
 /// Builds the final configuration from the checked flags, this machine's memory and the contents of the data directory.
-fn complete(checked: Config) -> Result<Configured, Fault> {
-    let limit = flow::set_limit(checked.memory_limit);
-    let config = Config {
-        cache_bytes: checked.cache_bytes.min(limit / 4),
-        ..checked
-    };
+fn complete(mut config: Config) -> Result<Configured, Fault> {
+    let limit = flow::set_limit(Some(config.memory_limit).filter(|bytes| *bytes > 0));
+    config.flags.cache_bytes = config.cache_bytes.min(limit / 4);
     let is_proxy = v2_proxy::is_wanted(&config)?;
-    let config = if is_proxy {
-        config
-    } else {
-        import::with_own_dirs(config)
-    };
+    if !is_proxy {
+        config = import::with_own_dirs(config);
+    }
     Ok(Configured { config, is_proxy })
 }
 
 fn config_file(typed: &FlagValues, environment: &[(String, String)]) -> Option<String> {
-    let typed = Some(typed.text("config-file")).filter(|path| !path.is_empty());
-    let variable = || {
-        let found = environment
-            .iter()
-            .find(|(key, _)| key == "ETCD_CONFIG_FILE");
-        found.map(|(_, value)| value.as_str())
-    };
-    typed
-        .or_else(variable)
-        .filter(|path| !path.is_empty())
-        .map(str::to_string)
+    let variable = environment
+        .iter()
+        .find(|(key, _)| key == "ETCD_CONFIG_FILE");
+    let paths = [Some(&typed.config_file), variable.map(|(_, path)| path)];
+    paths
+        .into_iter()
+        .flatten()
+        .find(|path| !path.is_empty())
+        .cloned()
 }
 
 fn from_file(path: &str) -> Result<FlagValues, ConfigError> {

@@ -17,19 +17,19 @@ pub(crate) enum LogRefusal {
 /// Converts the logging flags to options.
 pub(crate) fn logging(typed: &FlagValues) -> Result<telemetry::Options, LogRefusal> {
     let refuse = |reason: &str| Err(LogRefusal::Flags(reason.into()));
-    match typed.text("logger") {
+    match typed.logger.as_str() {
         // `capnslog` was the default logger in etcd 3.4.
         "zap" | "capnslog" => {}
         other => return refuse(&format!("unknown logger option {other:?}")),
     }
-    let outputs = typed.list("log-outputs").to_vec();
+    let outputs = typed.log_outputs.clone();
     if outputs.is_empty() {
         return refuse("--log-outputs is empty; use stderr, stdout or a file name");
     }
     if outputs.len() > 1 && outputs.iter().any(|name| name == "default") {
         return refuse(r#"multi logoutput for "default" is not supported yet"#);
     }
-    let format = match typed.text("log-format") {
+    let format = match typed.log_format.as_str() {
         "json" | "" => telemetry::Format::Json,
         "console" => telemetry::Format::Console,
         other => {
@@ -37,13 +37,13 @@ pub(crate) fn logging(typed: &FlagValues) -> Result<telemetry::Options, LogRefus
             return refuse(&text);
         }
     };
-    let level = typed.text("log-level");
+    let level = &typed.log_level;
     let level = telemetry::Level::parse(level).ok_or(LogRefusal::Level(level.into()))?;
-    let json = typed.text("log-rotation-config-json");
+    let json = &typed.log_rotation_config_json;
     Ok(telemetry::Options {
         level,
         format,
-        rotation: if typed.bool("enable-log-rotation") {
+        rotation: if typed.enable_log_rotation {
             Some(rotation(&outputs, json).map_err(LogRefusal::Flags)?)
         } else {
             None

@@ -6,7 +6,7 @@
 //! `server/config/load.rs` then adds what depends on this machine's memory and on the data directory. The configuration
 //! does not change after that.
 //!
-//! Three values hold a `Result`, because etcd rejects them only when it uses them, and users can see the difference.
+//! Some values are rejected only when they are used, because etcd does so, and users can see the difference.
 //! A member with data ignores `--initial-cluster`, so an invalid value must not prevent its restart. An invalid
 //! `--auth-token` or JWT `ttl` is a failure of the startup, with another log line than an invalid flag.
 //!
@@ -20,7 +20,6 @@
 //! | [`source`] | discovery of the initial members |
 //! | [`proxy`] | options of the v2 proxy mode |
 //! | `logging` | logging flags, which are read first |
-//! | `logged` | flags that only the startup log line shows |
 
 mod auth_token;
 mod bootstrap;
@@ -31,13 +30,13 @@ mod defaults;
 mod gates;
 mod host;
 pub(crate) mod load;
-mod logged;
 mod logging;
 pub(crate) mod proxy;
 mod retention;
 pub(crate) mod source;
 
 use std::net::IpAddr;
+use std::ops::Deref;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -52,7 +51,6 @@ pub(crate) use self::bootstrap::resolved;
 pub(crate) use self::check::{default_warnings, warnings};
 pub(crate) use self::defaults::{derive_defaults, use_default_host};
 use self::gates::Gates;
-use self::logged::Logged;
 pub(crate) use self::logging::{LogRefusal, logging};
 pub(crate) use self::retention::Retention;
 use self::source::Source;
@@ -64,110 +62,44 @@ use super::traces;
 const GRPC_OVERHEAD: usize = 512 << 10;
 
 /// The validated configuration of a server.
+///
+/// Most flags need no conversion, and are read through `Deref`. A converted field hides the flag of the same name.
 #[derive(Clone, Debug)]
 pub struct Config {
-    pub(crate) name: String,
+    pub(crate) flags: FlagValues,
     pub(crate) data_dir: PathBuf,
-    /// True if `--data-dir` was not set, so that the default directory is used.
-    pub(crate) data_dir_defaulted: bool,
     pub(crate) wal_dir: Option<PathBuf>,
     /// The data and WAL directories from the flags, if etcd created them. kv then keeps its own files in
     /// subdirectories, which `data_dir` and `wal_dir` name.
     pub(crate) etcd_dirs: Option<Dirs>,
-    pub(crate) listen_peer: Vec<Url>,
-    pub(crate) listen_client: Vec<Url>,
-    /// If not empty, HTTP is served at these URLs, and `listen_client` serves only gRPC.
-    pub(crate) listen_client_http: Vec<Url>,
-    pub(crate) listen_metrics: Vec<Url>,
-    pub(crate) advertise_peer: Vec<Url>,
-    pub(crate) advertise_client: Vec<Url>,
     pub(crate) initial_cluster: InitialCluster,
     /// How to discover the initial members if `initial_cluster` does not list them.
     pub(crate) discovery: Option<Source>,
     pub(crate) existing: bool,
     /// The peer URLs of `--join`. A member that has any founds a cluster only with `--init`.
     pub(crate) join: Vec<Url>,
-    /// Create the cluster, and exit.
-    pub(crate) init: bool,
-    /// True if the advertised peer URLs follow from `--host`.
-    pub(crate) is_host_advertised: bool,
-    /// How long a member without its data waits for its disk to be mounted, before it copies the data from the cluster.
-    pub(crate) wait_for_disk: Duration,
-    pub(crate) force_new_cluster: bool,
-    pub(crate) strict_reconfig: bool,
-    pub(crate) max_learners: usize,
-    pub(crate) token: String,
-    pub(crate) heartbeat: Duration,
-    pub(crate) election: Duration,
-    pub(crate) pre_vote: bool,
-    pub(crate) snapshot_count: u64,
-    pub(crate) catchup_entries: u64,
-    pub(crate) max_wals: u64,
     pub(crate) quota: Quota,
-    pub(crate) quota_recovery: bool,
-    pub(crate) batch_interval: Duration,
-    pub(crate) max_txn_ops: usize,
-    pub(crate) max_request_bytes: usize,
-    pub(crate) max_concurrent_streams: u32,
-    pub(crate) keepalive_interval: Duration,
-    pub(crate) keepalive_timeout: Duration,
-    pub(crate) reuse_port: bool,
     pub(crate) retention: Retention,
-    /// How often the leader compares the members' data. Zero disables the check.
-    pub(crate) corrupt_check: Duration,
     pub(crate) compact_hash_check: Duration,
-    /// How often to check whether a downgrade is complete. Zero disables the check.
-    pub(crate) downgrade_check: Duration,
-    /// The value of `--keep-history`: compactions do not remove changes that are newer than this. Zero disables it.
-    pub(crate) keep_history: Duration,
-    /// Maximum number of records per compaction batch, and the pause between batches. `None` if the flag was not set.
-    pub(crate) compaction_batch: Option<usize>,
-    pub(crate) compaction_pause: Option<Duration>,
-    pub(crate) progress_interval: Duration,
-    pub(crate) warn_unary: Duration,
-    pub(crate) warn_apply: Duration,
-    pub(crate) defrag_threshold: u64,
     pub(crate) gates: Gates,
     /// The settings for distributed tracing. `None` if it is disabled.
     pub(crate) traces: Option<traces::Settings>,
     pub(crate) extensive_metrics: bool,
     pub(crate) client_tls: tls::Options,
     pub(crate) peer_tls: tls::Options,
-    pub(crate) auto_tls: bool,
-    pub(crate) peer_auto_tls: bool,
-    /// Years for which the certificates from `--auto-tls` and `--peer-auto-tls` are valid.
-    pub(crate) self_signed_years: u64,
     /// The allowed TLS versions and cipher suites.
     pub(crate) tls_policy: tls::Policy,
-    /// True if the JSON gateway is served under `/v3/`.
-    pub(crate) enable_gateway: bool,
-    /// True if response headers include the leader's ID, as in etcd 3.8.
-    pub(crate) leader_in_headers: bool,
-    pub(crate) enable_v2: bool,
-    /// True if `--enable-v2` is set explicitly. etcd serves the v2 API only then.
-    pub(crate) needs_v2: bool,
     /// Options for running as a v2 proxy instead of a member.
     pub(crate) proxy: proxy::Options,
-    /// True if this member also runs a discovery service, which creates discovery URLs.
-    pub(crate) serves_discovery: bool,
-    pub(crate) cors: Vec<String>,
-    pub(crate) host_whitelist: Vec<String>,
-    pub(crate) unsafe_no_fsync: bool,
-    /// The value of `--auth-token`: the token type and its options.
-    pub(crate) auth_token: Result<AuthToken, String>,
-    pub(crate) auth_token_ttl: Duration,
-    pub(crate) bcrypt_cost: u32,
-    /// False with `--snapshot-format=kv`.
-    pub(crate) snapshots_for_etcd: bool,
-    /// `--memory-limit` in bytes. `None` means three quarters of the available memory.
-    pub(crate) memory_limit: Option<u64>,
-    /// `--value-cache-bytes`. In the final configuration, it is at most a quarter of the memory limit.
-    pub(crate) cache_bytes: usize,
-    pub(crate) checkpoint_records: u64,
-    /// The number of threads that serve client connections. `None` means that it depends on the CPUs.
-    pub(crate) threads: Option<usize>,
     pub(crate) priorities: Priorities,
-    pub(crate) logged: Logged,
+}
+
+impl Deref for Config {
+    type Target = FlagValues;
+
+    fn deref(&self) -> &FlagValues {
+        &self.flags
+    }
 }
 
 impl Config {
@@ -193,8 +125,10 @@ impl Config {
 
     /// Returns the number of threads that serve client connections, at least 1. The default depends on this machine.
     pub(crate) fn connection_threads(&self) -> usize {
-        self.threads
-            .unwrap_or_else(threads::default_connection_threads)
+        match self.threads {
+            0 => threads::default_connection_threads(),
+            count => count.min(threads::MAX_CONNECTION_THREADS),
+        }
     }
 
     /// How long a request may wait for the cluster.
@@ -219,7 +153,7 @@ pub mod tests {
             Ok(flags::Request::Run(mut typed)) => {
                 derive_defaults(&mut typed);
                 use_default_host(&mut typed, Some("10.0.0.7"));
-                typed
+                *typed
             }
             other => panic!("{line}: {other:?}"),
         }

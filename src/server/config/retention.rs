@@ -18,8 +18,8 @@ pub(crate) enum Retention {
 impl Retention {
     /// Parses `--auto-compaction-retention` according to `--auto-compaction-mode`.
     pub(crate) fn read(typed: &FlagValues) -> Result<Retention, String> {
-        let given = typed.text("auto-compaction-retention");
-        let periodic = match typed.text("auto-compaction-mode") {
+        let given = &typed.auto_compaction_retention;
+        let periodic = match typed.auto_compaction_mode.as_str() {
             "periodic" => true,
             "revision" => false,
             "" => return Err("undefined auto-compaction-mode".into()),

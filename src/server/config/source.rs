@@ -1,49 +1,21 @@
 //! Discovery sources for the members of a new cluster, used instead of `--initial-cluster`.
 
-use std::time::Duration;
+use kv_net::{Address, Target};
 
-use kv_client::Keepalive;
-use kv_net::{Address, Target, tls};
-
-/// A discovery method and its settings.
+/// A discovery method.
 #[derive(Clone, Debug)]
 pub(crate) enum Source {
-    Domain(Domain),
-    Service(Box<Service>),
-    /// etcd reports an invalid URL only if discovery runs, which a member with data skips.
-    Directory(Result<Directory, String>),
-}
-
-/// DNS discovery: a domain with SRV records of the members.
-#[derive(Clone, Debug)]
-pub(crate) struct Domain {
-    pub(crate) name: String,
-    /// Suffix of the SRV service names. May be empty.
-    pub(crate) suffix: String,
-}
-
-/// v3 discovery: another cluster where the new members register.
-#[derive(Clone, Debug)]
-pub(crate) struct Service {
-    pub(crate) endpoints: Vec<String>,
-    /// The discovery token, which identifies the new cluster at the discovery service.
-    pub(crate) token: String,
-    pub(crate) dial_timeout: Duration,
-    pub(crate) request_timeout: Duration,
-    pub(crate) keepalive: Keepalive,
-    pub(crate) certificates: tls::Options,
-    /// True if connections to the discovery service use TLS even if no certificates are configured.
-    pub(crate) is_secure: bool,
-    /// The user name for the discovery cluster. May be empty.
-    pub(crate) user: String,
-    pub(crate) password: String,
+    /// DNS discovery: a domain with SRV records of the members.
+    Domain,
+    /// v3 discovery: another cluster where the new members register.
+    Service,
+    /// v2 discovery. etcd reports an invalid URL only if discovery runs, which a member with data skips.
+    Directory,
 }
 
 /// v2 discovery: the URL of a directory where the members of one cluster register.
 #[derive(Clone, Debug)]
 pub(crate) struct Directory {
-    /// The URL as entered, which is the token of the new cluster.
-    pub(crate) token: String,
     /// The discovery service, or the HTTP proxy if there is one.
     pub(crate) target: Target,
     /// The value of the Host header.
@@ -72,7 +44,6 @@ impl Directory {
         };
         let address = Address::read(&with_port(dialed, is_secure)).1;
         Ok(Directory {
-            token: url.to_string(),
             target: Target { address, is_secure },
             host: host.to_string(),
             path,

@@ -21,7 +21,7 @@ use kv_state::cluster;
 use tracing::{info, warn};
 
 use super::config::Config;
-use super::config::source::Source;
+use super::config::source::{Directory, Source};
 
 /// The longest pause between two attempts to reach the discovery service. The pause grows exponentially up to this
 /// limit.
@@ -75,10 +75,9 @@ struct OwnEntry {
 impl OwnEntry {
     fn new(config: &Config, token: &str) -> OwnEntry {
         let urls: Vec<String> = config.advertise_peer.iter().map(Url::to_string).collect();
-        let pairs = urls.iter().map(|url| format!("{}={url}", config.name));
         OwnEntry {
             id: cluster::member_id(&urls, token),
-            text: pairs.collect::<Vec<_>>().join(","),
+            text: config.own_entries(&config.name),
         }
     }
 
@@ -96,16 +95,16 @@ pub(crate) async fn complete(config: &Config, is_member: bool) -> Result<Option<
     };
     let mut found = config.clone();
     let cluster = match source {
-        Source::Domain(domain) => srv::find(config, domain, is_member).await?,
-        Source::Service(service) => {
-            found.token.clone_from(&service.token);
+        Source::Domain => srv::find(config, is_member).await?,
+        Source::Service => {
+            found.flags.token.clone_from(&config.discovery_token);
             let own = is_member.then(|| OwnEntry::new(config, &found.token));
-            let registry = v3::Registry::open(service).await?;
+            let registry = v3::Registry::open(config).await?;
             with_retries(|| registry.join(own.as_ref())).await?
         }
-        Source::Directory(directory) => {
-            let directory = directory.clone()?;
-            found.token.clone_from(&directory.token);
+        Source::Directory => {
+            let directory = Directory::parse(&config.discovery_url, &config.discovery_proxy)?;
+            found.flags.token.clone_from(&config.discovery_url);
             let own = is_member.then(|| OwnEntry::new(config, &found.token));
             let registry = v2::Registry::new(directory);
             with_retries(|| registry.join(own.as_ref())).await?

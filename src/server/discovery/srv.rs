@@ -7,16 +7,11 @@ use kv_runtime::blocking::blocking;
 use tracing::info;
 
 use crate::config::Config;
-use crate::config::source::Domain;
 
-/// Builds `--initial-cluster` from the SRV records of `domain`. If `is_member` is true, fails unless the records
-/// include this member.
-pub(crate) async fn find(
-    config: &Config,
-    domain: &Domain,
-    is_member: bool,
-) -> Result<String, String> {
-    let suffix = match domain.suffix.as_str() {
+/// Builds `--initial-cluster` from the SRV records of `--discovery-srv`. If `is_member` is true, fails unless the
+/// records include this member.
+pub(crate) async fn find(config: &Config, is_member: bool) -> Result<String, String> {
+    let suffix = match config.discovery_srv_name.as_str() {
         "" => String::new(),
         name => format!("-{name}"),
     };
@@ -26,7 +21,7 @@ pub(crate) async fn find(
     }
     let (mut members, mut failed) = (Vec::new(), String::new());
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
-        let name = format!("_{service}{suffix}._tcp.{}", domain.name);
+        let name = format!("_{service}{suffix}._tcp.{}", config.discovery_srv);
         let records = match kv_net::lookup_srv(&name).await {
             Ok(records) => records,
             Err(error) => {

@@ -2,11 +2,11 @@
 
 use kv_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kv_api::etcdserverpb::{PutRequest, RangeRequest};
-use kv_client::{Client, Keys};
-use kv_net::Dialer;
+use kv_client::{Client, Keepalive, Keys};
+use kv_net::{Dialer, tls};
 
 use super::{Failure, OwnEntry, cluster_of, read_size, unregistered};
-use crate::config::source::Service;
+use crate::config::Config;
 
 pub(crate) struct Registry {
     client: Client,
@@ -18,22 +18,34 @@ fn transient(error: kv_client::Error) -> Failure {
 }
 
 impl Registry {
-    pub(crate) async fn open(service: &Service) -> Result<Registry, String> {
-        let (dialer, tls) = Dialer::of_user(service.certificates.clone())?;
+    pub(crate) async fn open(config: &Config) -> Result<Registry, String> {
+        let (dialer, tls) = Dialer::of_user(tls::Options {
+            cert: config.discovery_cert.clone(),
+            key: config.discovery_key.clone(),
+            trusted_ca: config.discovery_cacert.clone(),
+            skip_verify: config.discovery_insecure_skip_tls_verify,
+            ..tls::Options::default()
+        })?;
+        let (user, password) = (&config.discovery_user, &config.discovery_password);
+        let (user, password) = user.split_once(':').unwrap_or((user, password));
         let given = |text: &str| Some(text.to_string()).filter(|text| !text.is_empty());
         let client = Client::connect(kv_client::Config {
-            dial_timeout: service.dial_timeout,
-            request_timeout: Some(service.request_timeout),
-            keepalive: service.keepalive,
+            dial_timeout: config.discovery_dial_timeout,
+            request_timeout: Some(config.discovery_request_timeout),
+            keepalive: Keepalive {
+                interval: config.discovery_keepalive_time,
+                timeout: config.discovery_keepalive_timeout,
+                ..Keepalive::default()
+            },
             dialer,
-            tls: tls || service.is_secure,
-            user: given(&service.user),
-            password: given(&service.password),
-            ..kv_client::Config::new(&service.endpoints)
+            tls: tls || !config.discovery_insecure_transport,
+            user: given(user),
+            password: given(password),
+            ..kv_client::Config::new(&config.discovery_endpoints)
         });
         Ok(Registry {
             client: client.await.map_err(|error| error.to_string())?,
-            token: service.token.clone(),
+            token: config.discovery_token.clone(),
         })
     }
 

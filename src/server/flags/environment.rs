@@ -35,7 +35,7 @@ fn with_variables() -> impl Iterator<Item = &'static Flag> {
 
 /// Returns true if `name` is the variable of a flag that is on the command line.
 pub(crate) fn is_shadowed(typed: &FlagValues, name: &str) -> bool {
-    let mut given = with_variables().filter(|flag| typed.is_explicit(flag.name));
+    let mut given = with_variables().filter(|flag| (flag.is_explicit)(typed));
     given.any(|flag| variable(flag.name) == name)
 }
 
@@ -57,14 +57,14 @@ pub(crate) fn read_environment(
         let Some((_, value)) = value else { continue };
         match flag {
             FoundFlag::Flag(flag) if flag.name == "version" => notes.push(Note::Unset),
-            FoundFlag::Flag(flag) if typed.is_explicit(flag.name) => {
+            FoundFlag::Flag(flag) if (flag.is_explicit)(typed) => {
                 return Err(Conflict::Shadowed(name));
             }
             _ if value.is_empty() => {}
             // This variable belongs to a flag of an earlier release, so current etcd does not know it. If the command
             // line sets the flag that replaced it, ignore the variable without an error.
             FoundFlag::Former(former)
-                if former.flag().is_some_and(|flag| typed.is_explicit(flag)) =>
+                if former.flag().is_some_and(|flag| (flag.is_explicit)(typed)) =>
             {
                 notes.push(Note::Unknown(format!("{name}={value}")));
             }
@@ -113,7 +113,7 @@ mod tests {
                 ("HOME", "/"),
             ]),
         );
-        assert_eq!(typed.text("data-dir"), "d");
+        assert_eq!(typed.data_dir, "d");
         assert_eq!(
             notes,
             Ok(vec![
@@ -142,6 +142,6 @@ mod tests {
         let mut typed = run("");
         let notes = read_environment(&mut typed, &[("ETCD_HOST".into(), "etcd:2379".into())]);
         assert_eq!(notes, Ok(vec![Note::Unknown("ETCD_HOST=etcd:2379".into())]));
-        assert!(typed.list("host").is_empty());
+        assert!(typed.host.is_empty());
     }
 }

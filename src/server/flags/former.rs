@@ -2,7 +2,7 @@
 //!
 //! Each name is mapped to its current equivalent, with a warning.
 
-use super::Kind;
+use super::{Flag, Kind, find};
 
 /// What replaces a flag of an earlier etcd release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,9 +29,9 @@ pub(crate) struct Former {
 
 impl Former {
     /// Returns the current flag that this former flag sets.
-    pub(crate) fn flag(&self) -> Option<&'static str> {
+    pub(crate) fn flag(&self) -> Option<&'static Flag> {
         match self.now {
-            Now::Flag(flag) | Now::With(flag, _) | Now::Means(flag, _) => Some(flag),
+            Now::Flag(flag) | Now::With(flag, _) | Now::Means(flag, _) => find(flag),
             // A flag of an earlier release that now sets a feature gate never conflicts with `--feature-gates`, because
             // the gates are merged.
             Now::Gate(_) | Now::Nothing(_) => None,
@@ -56,70 +56,54 @@ impl Former {
     }
 }
 
-const fn flag(name: &'static str, kind: Kind, now: &'static str) -> Former {
-    Former {
-        name,
-        kind,
-        now: Now::Flag(now),
-    }
-}
-
-const fn other(name: &'static str, kind: Kind, now: Now) -> Former {
+const fn row(name: &'static str, kind: Kind, now: Now) -> Former {
     Former { name, kind, now }
-}
-
-const fn gate(name: &'static str, now: &'static str) -> Former {
-    Former {
-        name,
-        kind: Kind::Bool,
-        now: Now::Gate(now),
-    }
 }
 
 use Kind::*;
 
 #[rustfmt::skip]
 pub(crate) const FORMER: &[Former] = &[
-    flag("experimental-backend-bbolt-freelist-type", Text, "backend-bbolt-freelist-type"),
-    flag("experimental-bootstrap-defrag-threshold-megabytes", Uint, "bootstrap-defrag-threshold-megabytes"),
-    flag("experimental-compact-hash-check-time", Duration, "compact-hash-check-time"),
-    flag("experimental-compaction-batch-limit", Int, "compaction-batch-limit"),
-    flag("experimental-compaction-sleep-interval", Duration, "compaction-sleep-interval"),
-    flag("experimental-corrupt-check-time", Duration, "corrupt-check-time"),
-    flag("experimental-distributed-tracing-address", Text, "distributed-tracing-address"),
-    flag("experimental-distributed-tracing-instance-id", Text, "distributed-tracing-instance-id"),
-    flag("experimental-distributed-tracing-sampling-rate", Int, "distributed-tracing-sampling-rate"),
-    flag("experimental-distributed-tracing-service-name", Text, "distributed-tracing-service-name"),
-    flag("experimental-downgrade-check-time", Duration, "downgrade-check-time"),
-    flag("experimental-enable-distributed-tracing", Bool, "enable-distributed-tracing"),
-    flag("experimental-max-learners", Int, "max-learners"),
-    flag("experimental-memory-mlock", Bool, "memory-mlock"),
-    flag("experimental-peer-skip-client-san-verification", Bool, "peer-skip-client-san-verification"),
+    row("experimental-backend-bbolt-freelist-type", Text, Now::Flag("backend-bbolt-freelist-type")),
+    row("experimental-bootstrap-defrag-threshold-megabytes", Uint, Now::Flag("bootstrap-defrag-threshold-megabytes")),
+    row("experimental-compact-hash-check-time", Duration, Now::Flag("compact-hash-check-time")),
+    row("experimental-compaction-batch-limit", Int, Now::Flag("compaction-batch-limit")),
+    row("experimental-compaction-sleep-interval", Duration, Now::Flag("compaction-sleep-interval")),
+    row("experimental-corrupt-check-time", Duration, Now::Flag("corrupt-check-time")),
+    row("experimental-distributed-tracing-address", Text, Now::Flag("distributed-tracing-address")),
+    row("experimental-distributed-tracing-instance-id", Text, Now::Flag("distributed-tracing-instance-id")),
+    row("experimental-distributed-tracing-sampling-rate", Int, Now::Flag("distributed-tracing-sampling-rate")),
+    row("experimental-distributed-tracing-service-name", Text, Now::Flag("distributed-tracing-service-name")),
+    row("experimental-downgrade-check-time", Duration, Now::Flag("downgrade-check-time")),
+    row("experimental-enable-distributed-tracing", Bool, Now::Flag("enable-distributed-tracing")),
+    row("experimental-max-learners", Int, Now::Flag("max-learners")),
+    row("experimental-memory-mlock", Bool, Now::Flag("memory-mlock")),
+    row("experimental-peer-skip-client-san-verification", Bool, Now::Flag("peer-skip-client-san-verification")),
     // Configuration files of etcd 3.5 and 3.6 spell `catchup` as `catch-up`.
-    flag("experimental-snapshot-catch-up-entries", Uint, "snapshot-catchup-entries"),
-    flag("experimental-snapshot-catchup-entries", Uint, "snapshot-catchup-entries"),
-    flag("experimental-warning-apply-duration", Duration, "warning-apply-duration"),
-    flag("experimental-warning-unary-request-duration", Duration, "warning-unary-request-duration"),
-    flag("experimental-watch-progress-notify-interval", Duration, "watch-progress-notify-interval"),
-    flag("log-output", Unique, "log-outputs"),
-    flag("max-snapshot", Uint, "max-snapshots"),
-    flag("proxy-writer-timeout", Uint, "proxy-write-timeout"),
-    other("ca-file", Text, Now::With("trusted-ca-file", "client-cert-auth")),
-    other("debug", Bool, Now::Means("log-level", "debug")),
-    other("experimental-enable-v2v3", Text, Now::Nothing("the v3 API to read and write v3 keys")),
-    other("log-package-levels", Text, Now::Nothing("--log-level")),
-    other("peer-ca-file", Text, Now::With("peer-trusted-ca-file", "peer-client-cert-auth")),
-    gate("experimental-compact-hash-check-enabled", "CompactHashCheck"),
-    gate("experimental-enable-lease-checkpoint", "LeaseCheckpoint"),
-    gate("experimental-enable-lease-checkpoint-persist", "LeaseCheckpointPersist"),
-    gate("experimental-initial-corrupt-check", "InitialCorruptCheck"),
-    gate("experimental-stop-grpc-service-on-defrag", "StopGRPCServiceOnDefrag"),
-    gate("experimental-txn-mode-write-with-shared-buffer", "TxnModeWriteWithSharedBuffer"),
+    row("experimental-snapshot-catch-up-entries", Uint, Now::Flag("snapshot-catchup-entries")),
+    row("experimental-snapshot-catchup-entries", Uint, Now::Flag("snapshot-catchup-entries")),
+    row("experimental-warning-apply-duration", Duration, Now::Flag("warning-apply-duration")),
+    row("experimental-warning-unary-request-duration", Duration, Now::Flag("warning-unary-request-duration")),
+    row("experimental-watch-progress-notify-interval", Duration, Now::Flag("watch-progress-notify-interval")),
+    row("log-output", Unique, Now::Flag("log-outputs")),
+    row("max-snapshot", Uint, Now::Flag("max-snapshots")),
+    row("proxy-writer-timeout", Uint, Now::Flag("proxy-write-timeout")),
+    row("ca-file", Text, Now::With("trusted-ca-file", "client-cert-auth")),
+    row("debug", Bool, Now::Means("log-level", "debug")),
+    row("experimental-enable-v2v3", Text, Now::Nothing("the v3 API to read and write v3 keys")),
+    row("log-package-levels", Text, Now::Nothing("--log-level")),
+    row("peer-ca-file", Text, Now::With("peer-trusted-ca-file", "peer-client-cert-auth")),
+    row("experimental-compact-hash-check-enabled", Bool, Now::Gate("CompactHashCheck")),
+    row("experimental-enable-lease-checkpoint", Bool, Now::Gate("LeaseCheckpoint")),
+    row("experimental-enable-lease-checkpoint-persist", Bool, Now::Gate("LeaseCheckpointPersist")),
+    row("experimental-initial-corrupt-check", Bool, Now::Gate("InitialCorruptCheck")),
+    row("experimental-stop-grpc-service-on-defrag", Bool, Now::Gate("StopGRPCServiceOnDefrag")),
+    row("experimental-txn-mode-write-with-shared-buffer", Bool, Now::Gate("TxnModeWriteWithSharedBuffer")),
 ];
 
 #[cfg(test)]
 mod tests {
-    use super::super::{GATES, find, parse_value};
+    use super::super::{GATES, parse_value};
     use super::*;
 
     #[test]

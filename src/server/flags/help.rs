@@ -5,7 +5,6 @@ use std::fmt::Write;
 use kv_cli::examples;
 
 use super::FLAGS;
-use super::table::GROUPS;
 
 /// Printed on standard error for `--help` and after a syntax error.
 pub(crate) const USAGE: &str = "\
@@ -47,12 +46,10 @@ pub(crate) fn own_help() -> String {
 /// Returns the list of flags for `--help`.
 pub(crate) fn help() -> String {
     let mut out = String::new();
-    for group in GROUPS {
-        let _ = writeln!(out, "{group}:");
-        for flag in FLAGS
-            .iter()
-            .filter(|flag| flag.group == *group && !flag.is_hidden())
-        {
+    let shown = Vec::from_iter(FLAGS.iter().filter(|flag| !flag.is_hidden()));
+    for group in shown.chunk_by(|a, b| a.group == b.group) {
+        let _ = writeln!(out, "{}:", group[0].group);
+        for flag in group {
             let default = match flag.name {
                 "data-dir" => "${name}.etcd",
                 _ => flag.default,

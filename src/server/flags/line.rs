@@ -9,7 +9,7 @@ use super::{FLAGS, FlagValues, FoundFlag, Kind};
 /// The action that a command line requests.
 #[derive(Debug)]
 pub enum Request {
-    Run(FlagValues),
+    Run(Box<FlagValues>),
     Version,
     Help,
 }
@@ -61,8 +61,8 @@ pub fn parse(args: &[String]) -> Result<Request, Refusal> {
     }
     match stray {
         Some(word) => Err(Refusal::Stray(format!("{word:?} is not a valid flag"))),
-        None if typed.bool("version") => Ok(Request::Version),
-        None => Ok(Request::Run(typed)),
+        None if typed.version => Ok(Request::Version),
+        None => Ok(Request::Run(Box::new(typed))),
     }
 }
 
@@ -84,7 +84,7 @@ pub(crate) mod tests {
     /// Parses a command line that must be valid.
     pub(crate) fn run(line: &str) -> FlagValues {
         match parse(&words(line)) {
-            Ok(Request::Run(typed)) => typed,
+            Ok(Request::Run(typed)) => *typed,
             other => panic!("{line}: {other:?}"),
         }
     }
@@ -98,12 +98,12 @@ pub(crate) mod tests {
             "--name=x",
             "--name y --name x",
         ] {
-            assert_eq!(run(line).text("name"), "x", "{line}");
+            assert_eq!(run(line).name, "x", "{line}");
         }
-        assert!(run("").text("name") == "default" && !run("").is_explicit("name"));
-        assert!(!run("--pre-vote=F").bool("pre-vote"));
-        assert!(run("-unsafe-no-fsync").bool("unsafe-no-fsync"));
-        assert!(run("-v -vv --snapshot=whatever").is_explicit("snapshot"));
+        assert!(run("").name == "default" && !run("").explicit.name);
+        assert!(!run("--pre-vote=F").pre_vote);
+        assert!(run("-unsafe-no-fsync").unsafe_no_fsync);
+        assert!(run("-v -vv --snapshot=whatever").explicit.snapshot);
     }
 
     #[test]

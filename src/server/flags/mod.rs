@@ -5,10 +5,10 @@
 //!
 //! | | |
 //! |---|---|
-//! | `table` | all flags and feature gates |
+//! | `table` | all flags with their fields, and the feature gates |
 //! | `former` | flag names from earlier releases |
 //! | `value` | flag types and their parsers |
-//! | `values` | the values of all flags |
+//! | `values` | sets a flag by its name |
 //! | `line`, `environment` | the sources of values; for files, see [`crate::config::config_file`] |
 //! | `port` | the shorthand `--port` |
 //! | `help` | the output of `--help` |
@@ -26,8 +26,8 @@ pub(crate) use self::environment::{Conflict, Note, is_shadowed, read_environment
 pub(crate) use self::help::{USAGE, help, own_help};
 pub use self::line::{Refusal, Request, parse};
 pub(crate) use self::port::parse_with_port;
-pub use self::table::{FLAGS, Flag, Support};
-pub(crate) use self::table::{GATES, default, find};
+pub use self::table::{Explicit, FLAGS, Flag, FlagValues, Support};
+pub(crate) use self::table::{GATES, find};
 pub use self::value::Kind;
 pub(crate) use self::value::{Value, parse_value};
-pub(crate) use self::values::{FlagValues, FoundFlag};
+pub(crate) use self::values::FoundFlag;

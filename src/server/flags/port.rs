@@ -3,7 +3,7 @@
 //! It is not in the flag table, because `etcd` does not have it, and because it must have no variable: Kubernetes sets
 //! `ETCD_PORT` for a service named etcd.
 
-use super::{Refusal, Request, Value, parse};
+use super::{Refusal, Request, parse};
 
 /// Like [`parse`], but also accepts `--port`. Explicit flags override the addresses that it sets.
 pub(crate) fn parse_with_port(
@@ -37,21 +37,18 @@ pub(crate) fn parse_with_port(
     ];
     let addresses = addresses.map(|(flag, port)| format!("--{flag}=http://localhost:{port}"));
     let mut request = parse(&[&addresses[..], &others].concat())?;
-    if matches!(&request, Request::Run(typed) if typed.is_explicit("host")) {
+    if matches!(&request, Request::Run(typed) if typed.explicit.host) {
         let reason = "-port cannot be combined with -host; for other ports, set the --listen and --advertise URLs";
         return Err(Refusal::Syntax(reason.into()));
     }
     if let Request::Run(typed) = &mut request
-        && !typed.is_explicit("initial-cluster")
+        && !typed.explicit.initial_cluster
     {
         let name = environment.iter().find(|(key, _)| key == "ETCD_NAME");
         let name = name
             .map(|(_, value)| value.as_str())
             .filter(|value| !value.is_empty());
-        let name = name.unwrap_or(typed.text("name"));
-        let urls = typed.urls("initial-advertise-peer-urls").iter();
-        let members = Vec::from_iter(urls.map(|url| format!("{name}={url}")));
-        typed.replace("initial-cluster", Value::Text(members.join(",")));
+        typed.initial_cluster = typed.own_entries(name.unwrap_or(&typed.name));
     }
     Ok(request)
 }
@@ -70,10 +67,12 @@ mod tests {
         let Ok(Request::Run(typed)) = read(line) else {
             panic!("rejected: {line}");
         };
-        let url = |flag| typed.urls(flag)[0].to_string();
-        assert_eq!(url("listen-client-urls"), "http://0.0.0.0:4000");
-        assert_eq!(url("advertise-client-urls"), "http://localhost:4000");
-        assert_eq!(typed.text("initial-cluster"), "a=http://localhost:4001");
+        assert_eq!(typed.listen_client[0].to_string(), "http://0.0.0.0:4000");
+        assert_eq!(
+            typed.advertise_client[0].to_string(),
+            "http://localhost:4000"
+        );
+        assert_eq!(typed.initial_cluster, "a=http://localhost:4001");
     }
 
     #[test]
@@ -83,7 +82,7 @@ mod tests {
         let Ok(Request::Run(typed)) = request else {
             panic!("rejected: {request:?}");
         };
-        assert_eq!(typed.text("initial-cluster"), "b=http://localhost:4001");
+        assert_eq!(typed.initial_cluster, "b=http://localhost:4001");
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Flag types and their parsers, with Go's rules and error messages.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use kv_base::text;
 use kv_base::text::go;
@@ -10,7 +11,7 @@ use kv_net::Url;
 use super::GATES;
 use super::table::LATER_GATES;
 
-/// The type of a flag.
+/// The syntax of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Text,
@@ -45,6 +46,41 @@ pub(crate) enum Value {
     Duration(i64),
     Urls(Vec<Url>),
     List(Vec<String>),
+}
+
+/// The type of a field in the flag table.
+pub(super) trait FromValue {
+    /// Panics if the row's syntax does not fit its type. Every start shows that, because it converts all defaults.
+    fn from_value(value: Value) -> Self;
+}
+
+macro_rules! from_value {
+    ($($type:ty: $($variant:ident($inner:ident) => $converted:expr),+;)*) => {
+        $(impl FromValue for $type {
+            fn from_value(value: Value) -> $type {
+                match value {
+                    $(Value::$variant($inner) => $converted,)+
+                    other => unreachable!("{other:?} is no {}", stringify!($type)),
+                }
+            }
+        })*
+    };
+}
+
+// A number outside the range of its field is clamped.
+from_value! {
+    String: Text(text) => text;
+    bool: Bool(on) => on;
+    Vec<Url>: Urls(urls) => urls;
+    Vec<String>: List(items) => items;
+    u64: Uint(number) => number;
+    u32: Uint(number) => number.try_into().unwrap_or(u32::MAX);
+    i64: Int(number) => number,
+        Duration(nanos) => nanos;
+    usize: Uint(number) => number.try_into().unwrap_or(usize::MAX >> 1),
+        Int(number) => number.try_into().unwrap_or(0);
+    Duration: Duration(nanos) => Duration::from_nanos(nanos.try_into().unwrap_or(0)),
+        Uint(millis) => Duration::from_millis(millis);
 }
 
 /// Parses a value of type `kind`. The error is the text that Go prints after the colon.

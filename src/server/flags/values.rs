@@ -1,11 +1,7 @@
-//! The values of all flags from all sources, stored under their current names.
-
-use std::collections::{BTreeMap, BTreeSet};
-
-use kv_net::Url;
+//! Sets flags by their current or former names.
 
 use super::former::{FORMER, Former, Now};
-use super::{FLAGS, Flag, Kind, Support, Value, find, parse_value};
+use super::{Flag, FlagValues, Kind, Support, Value, find, parse_value};
 
 /// A flag, found by its current or a former name.
 #[derive(Clone, Copy)]
@@ -35,44 +31,21 @@ impl FoundFlag {
     }
 }
 
-/// The values of all flags. Each is type-checked, but not otherwise validated.
-#[derive(Clone, Debug)]
-pub struct FlagValues {
-    values: BTreeMap<&'static str, Value>,
-    explicit: BTreeSet<&'static str>,
-    /// The flags that were given under a name from an earlier etcd release.
-    former: Vec<&'static Former>,
-}
-
-impl Default for FlagValues {
-    fn default() -> FlagValues {
-        let values = FLAGS.iter().map(|flag| {
-            let value = parse_value(flag.kind, flag.default);
-            (flag.name, value.expect("the defaults of the table parse"))
-        });
-        FlagValues {
-            values: values.collect(),
-            explicit: BTreeSet::new(),
-            former: Vec::new(),
-        }
-    }
-}
-
 impl FlagValues {
+    /// Returns the advertised peer URLs as `name=url,…`, the format of `--initial-cluster`.
+    pub(crate) fn own_entries(&self, name: &str) -> String {
+        let urls = self.advertise_peer.iter();
+        Vec::from_iter(urls.map(|url| format!("{name}={url}"))).join(",")
+    }
+
     /// Sets a flag to a parsed value.
     fn put(&mut self, flag: &'static Flag, value: Value) {
-        self.explicit.insert(flag.name);
+        (flag.mark_explicit)(self);
         match (flag.kind, value) {
             // If a flag is set to an empty list of URLs, it keeps its previous value.
             (Kind::Urls, Value::Urls(urls)) if urls.is_empty() => {}
-            (Kind::Gates, Value::List(more)) => {
-                if let Some(Value::List(gates)) = self.values.get_mut(flag.name) {
-                    gates.extend(more);
-                }
-            }
-            (_, value) => {
-                self.values.insert(flag.name, value);
-            }
+            (Kind::Gates, Value::List(more)) => self.feature_gates.extend(more),
+            (_, value) => (flag.store)(self, value),
         }
     }
 
@@ -92,7 +65,7 @@ impl FlagValues {
             FoundFlag::Flag(flag) => return self.put(flag, value),
             FoundFlag::Former(former) => former,
         };
-        self.former.push(former);
+        self.renamed.push(former.advice());
         let (name, value) = match (former.now, value) {
             (Now::Flag(name), value) => (name, value),
             (Now::Gate(gate), value) => {
@@ -113,75 +86,6 @@ impl FlagValues {
         };
         self.put(find(name).expect("a flag of the table"), value);
     }
-
-    /// Returns a warning for each former name that was used.
-    pub(crate) fn renamed(&self) -> impl Iterator<Item = String> {
-        self.former.iter().map(|former| former.advice())
-    }
-
-    /// Replaces a value without marking it as given by the user.
-    pub(crate) fn replace(&mut self, name: &'static str, value: Value) {
-        self.values.insert(name, value);
-    }
-
-    /// Returns true if the user set this flag, even if to its default.
-    pub fn is_explicit(&self, name: &str) -> bool {
-        self.explicit.contains(name)
-    }
-
-    fn value(&self, name: &str) -> &Value {
-        self.values.get(name).expect("a flag of the table")
-    }
-
-    pub fn text(&self, name: &str) -> &str {
-        match self.value(name) {
-            Value::Text(text) => text,
-            other => panic!("--{name} is not text but {other:?}"),
-        }
-    }
-
-    pub fn bool(&self, name: &str) -> bool {
-        match self.value(name) {
-            Value::Bool(on) => *on,
-            other => panic!("--{name} is not a boolean but {other:?}"),
-        }
-    }
-
-    pub(crate) fn int(&self, name: &str) -> i64 {
-        match self.value(name) {
-            Value::Int(number) => *number,
-            other => panic!("--{name} is not an integer but {other:?}"),
-        }
-    }
-
-    pub(crate) fn uint(&self, name: &str) -> u64 {
-        match self.value(name) {
-            Value::Uint(number) => *number,
-            other => panic!("--{name} is not a number but {other:?}"),
-        }
-    }
-
-    /// Returns the value of a duration flag in nanoseconds.
-    pub(crate) fn duration(&self, name: &str) -> i64 {
-        match self.value(name) {
-            Value::Duration(nanos) => *nanos,
-            other => panic!("--{name} is not a duration but {other:?}"),
-        }
-    }
-
-    pub(crate) fn urls(&self, name: &str) -> &[Url] {
-        match self.value(name) {
-            Value::Urls(urls) => urls,
-            other => panic!("--{name} is not a list of URLs but {other:?}"),
-        }
-    }
-
-    pub(crate) fn list(&self, name: &str) -> &[String] {
-        match self.value(name) {
-            Value::List(items) => items,
-            other => panic!("--{name} is not a list but {other:?}"),
-        }
-    }
 }
 
 #[cfg(test)]
@@ -192,18 +96,15 @@ mod tests {
     #[test]
     fn an_empty_address_list_counts_as_given_and_keeps_the_default() {
         let typed = run("--listen-client-urls=");
-        assert!(typed.is_explicit("listen-client-urls"));
-        assert_eq!(
-            typed.urls("listen-client-urls")[0].to_string(),
-            "http://localhost:2379"
-        );
+        assert!(typed.explicit.listen_client);
+        assert_eq!(typed.listen_client[0].to_string(), "http://localhost:2379");
     }
 
     #[test]
     fn gates_merge() {
         let typed = run("--feature-gates LeaseCheckpoint=true --feature-gates AllBeta=false");
         assert_eq!(
-            typed.list("feature-gates"),
+            typed.feature_gates,
             ["LeaseCheckpoint=true", "AllBeta=false"]
         );
     }
@@ -212,16 +113,13 @@ mod tests {
     fn former_names_set_the_current_flags() {
         let typed =
             run("--experimental-corrupt-check-time=1s --experimental-initial-corrupt-check");
-        assert_eq!(typed.duration("corrupt-check-time"), 1_000_000_000);
-        assert_eq!(typed.list("feature-gates"), ["InitialCorruptCheck=true"]);
+        assert_eq!(typed.corrupt_check.as_nanos(), 1_000_000_000);
+        assert_eq!(typed.feature_gates, ["InitialCorruptCheck=true"]);
         let advice = "--experimental-corrupt-check-time was renamed and still works; use --corrupt-check-time instead";
-        assert_eq!(typed.renamed().next().as_deref(), Some(advice));
+        assert_eq!(typed.renamed.first().map(String::as_str), Some(advice));
         let mut typed = run("");
         let name = "ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL".to_string();
         read_environment(&mut typed, &[(name, "5s".into())]).expect("a good value");
-        assert_eq!(
-            typed.duration("watch-progress-notify-interval"),
-            5_000_000_000
-        );
+        assert_eq!(typed.progress_interval.as_nanos(), 5_000_000_000);
     }
 }

@@ -39,7 +39,7 @@ impl Format {
             .is_some_and(|version| version == CLUSTER_VERSION);
         match headers.get(head::SNAPSHOT_FORMAT) {
             Some(format) if format == "kv" => Format::Kv,
-            None if !call.member.config.snapshots_for_etcd => Format::Kv,
+            None if call.member.config.snapshot_format == "kv" => Format::Kv,
             None if is_current => Format::CurrentEtcd,
             _ => Format::AnyEtcd,
         }

@@ -29,7 +29,7 @@ pub(crate) struct Logins {
 impl Logins {
     /// Reads the key files of `--auth-token`. Fails if the flag is invalid.
     pub(crate) fn open(config: &Config) -> Result<Logins, String> {
-        let tokens = match config.auth_token.clone()? {
+        let tokens = match AuthToken::parse(&config.auth_token)? {
             AuthToken::Off => Tokens::Off,
             AuthToken::Simple => Tokens::Simple,
             AuthToken::Jwt(options) => Tokens::Signed(Arc::new(Jwt::open(options)?)),

@@ -45,7 +45,8 @@ pub(crate) async fn run(config: &Config) -> Result<(), Fault> {
             min_lease_ttl: command::min_lease_ttl(election, heartbeat),
             bcrypt_cost: config.bcrypt_cost,
         },
-        needs_v2: config.needs_v2,
+        // etcd serves the v2 API only if the flag is set.
+        needs_v2: config.enable_v2 && config.explicit.enable_v2,
         has_others: !peer_port::others(config).is_empty(),
     };
     blocking(move || import::run(&dirs, &options)).await

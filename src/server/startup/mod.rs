@@ -278,7 +278,7 @@ async fn wait_for_directory(config: &Config) {
 fn announce_data_dir(config: &Config) -> bool {
     let dir = config.data_dir.display().to_string();
     // At a terminal, the startup message already shows the data directory.
-    if config.data_dir_defaulted && !telemetry::is_plain() {
+    if config.flags.data_dir.is_empty() && !telemetry::is_plain() {
         warn!("data-dir" = dir, "'data-dir' was empty; using default");
     }
     // Ignore I/O errors here: they are reported when the directory is opened.
@@ -312,8 +312,8 @@ async fn identify(
     };
     let config = found.as_ref().unwrap_or(config);
     let mode = match config {
-        Config { init: true, .. } => Mode::Init,
-        Config { join, .. } if !join.is_empty() => Mode::Join,
+        _ if config.init => Mode::Init,
+        _ if !config.join.is_empty() => Mode::Join,
         // Discovery lists the founders only once. Later, a member with an empty log waits for the other founders.
         _ if config.existing || !blank && config.discovery.is_some() => Mode::Existing,
         _ => Mode::New,
@@ -413,7 +413,7 @@ fn raft_options(config: &Config, initial: kv_raft::Initial) -> kv_raft::Options 
         machine: machine::Options {
             cache_bytes: config.cache_bytes,
             quota: config.quota,
-            token_ttl: config.auth_token_ttl,
+            token_ttl: Duration::from_secs(config.auth_token_ttl),
             memory_limit: Some(BUDGET.limit()),
         },
         tables: kv_storage::tables::Options {

@@ -123,10 +123,11 @@ impl<'a> Network<'a> {
     /// Fails if `--host` is not the address at which the other members try to reach this one.
     pub(super) async fn check_host(self, node: &Node) -> Result<(), Fault> {
         let (config, cluster, id) = (self.config, node.cluster(), node.identity().member_id);
+        let is_host_advertised = !config.host.is_empty() && !config.explicit.advertise_peer;
         let urls = Vec::from_iter(config.advertise_peer.iter().map(Url::to_string));
         let Some(own) = cluster
             .member(id)
-            .filter(|own| config.is_host_advertised && own.peer_ur_ls != urls)
+            .filter(|own| is_host_advertised && own.peer_ur_ls != urls)
         else {
             return Ok(());
         };

@@ -143,17 +143,12 @@ impl Member {
             );
         }
         match flags::parse(self.args.as_deref()?) {
-            Ok(Request::Run(values)) if values.bool("force-new-cluster") => {
+            Ok(Request::Run(values)) if values.force_new_cluster => {
                 Some("a restart would remove the other members; remove --force-new-cluster.".into())
             }
-            Ok(Request::Run(values))
-                if values.is_explicit("enable-v2") && values.bool("enable-v2") =>
-            {
-                Some(
-                    "the keys of the v2 API are not imported; restart etcd without --enable-v2."
-                        .into(),
-                )
-            }
+            Ok(Request::Run(values)) if values.explicit.enable_v2 && values.enable_v2 => Some(
+                "the keys of the v2 API are not imported; restart etcd without --enable-v2.".into(),
+            ),
             Ok(_) => None,
             Err(Refusal::Syntax(reason) | Refusal::Stray(reason)) => {
                 let reason = reason.lines().next().unwrap_or_default();
@@ -167,16 +162,13 @@ impl Member {
 
     /// Returns the command that checks the member's data.
     fn check_command(&self) -> String {
-        let path = |flag| match flags::parse(self.args.as_deref()?) {
-            Ok(Request::Run(values)) if values.text("config-file").is_empty() => {
-                Some(values.text(flag))
-                    .filter(|text| !text.is_empty())
-                    .map(quote)
-            }
-            _ => None,
+        let values = match self.args.as_deref().map(flags::parse) {
+            Some(Ok(Request::Run(values))) if values.config_file.is_empty() => values,
+            _ => Box::default(),
         };
-        let wal = path("wal-dir").map_or(String::new(), |dir| format!(" --wal-dir={dir}"));
-        let dir = path("data-dir").unwrap_or_else(|| NO_DIR.into());
+        let path = |text: &str| (!text.is_empty()).then(|| quote(text));
+        let wal = path(&values.wal_dir).map_or(String::new(), |dir| format!(" --wal-dir={dir}"));
+        let dir = path(&values.data_dir).unwrap_or_else(|| NO_DIR.into());
         format!("kv adopt check {dir}{wal}")
     }
 }

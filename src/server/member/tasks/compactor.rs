@@ -225,8 +225,8 @@ pub(crate) struct ReclaimLimits {
 impl ReclaimLimits {
     pub(crate) fn of(config: &Config) -> ReclaimLimits {
         ReclaimLimits {
-            records: config.compaction_batch.unwrap_or(usize::MAX),
-            pause: config.compaction_pause.unwrap_or_default(),
+            records: config.compaction_batch,
+            pause: config.compaction_pause,
         }
     }
 }

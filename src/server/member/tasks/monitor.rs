@@ -145,7 +145,7 @@ pub(crate) async fn watch_memory(node: Node, stop: CancellationToken) {
 
 /// Defragments the storage at startup if that frees at least the configured threshold.
 pub(crate) async fn defragment_at_start(member: &Arc<Member>) {
-    let threshold = member.config.defrag_threshold;
+    let threshold = member.config.defrag_megabytes << 20;
     if threshold == 0 {
         return;
     }
