@@ -3,11 +3,14 @@
 //! It gives etcd's answers, and lets no client exceed its permissions. It starts its components in order, and stops them
 //! in reverse order.
 //!
+//! Imports go one way: `startup`, `http`, `grpc`, `call`, `member`, `config`, `flags`.
+//!
 //! | step | where |
 //! |---|---|
 //! | command line and configuration | [`flags`], [`config`] |
 //! | sockets, membership, the Raft node, shutdown | `startup`, [`discovery`] |
 //! | services for clients and peers | `grpc`, `http`, the watch `hub` |
+//! | requests to other members | `peer_dialer`, `member_list` |
 //! | authentication | `call`, `logins`, `tls` |
 //! | the log of administrative changes and denied requests | `audit` |
 //! | the flow of each call | `call`, `priority` |
@@ -27,6 +30,8 @@ mod http;
 mod hub;
 mod logins;
 mod member;
+mod member_list;
+mod peer_dialer;
 mod priority;
 mod startup;
 #[cfg(any(test, feature = "testing"))]
@@ -50,7 +55,7 @@ use tracing::{error, warn};
 
 use self::flags::Refusal;
 use self::member::tasks;
-use crate::config::load::{ConfigError, Configured, configure, log_command_line};
+use crate::startup::configure::{ConfigError, Configured, configure, log_command_line};
 
 const OK: u8 = 0;
 const REFUSED: u8 = 1;
@@ -73,7 +78,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     }
     let words = args.iter().skip(1).map(|word| word.to_string_lossy());
     let words: Vec<String> = words.map(|word| word.into_owned()).collect();
-    let environment = config::load::environment();
+    let environment = startup::configure::environment();
     let request = match voice {
         Voice::Etcd => flags::parse(&words),
         Voice::Own => flags::parse_with_port(&words, &environment),

@@ -32,7 +32,6 @@ use super::config::Config;
 use super::config::proxy::{Mode, Options};
 use super::discovery;
 use super::http::{EXPOSITION, JSON, MAX_FORM_BYTES, answer, empty, error_response};
-use super::startup::addresses::settings;
 use super::tls::Tls;
 
 /// Timeout for fetching the member list, and for requests to finish at shutdown. Both are normally almost immediate.
@@ -125,7 +124,7 @@ pub(crate) async fn run(
         );
         let settings = Settings {
             tls: tls.client.clone(),
-            ..settings(config, true, false)
+            ..config.listener(true, false)
         };
         let serve = kv_net::serve(bound, proxy.clone(), settings, stop.clone());
         listeners.spawn("client listener", serve);

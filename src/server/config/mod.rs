@@ -3,7 +3,7 @@
 //! [`Config::check`] is the only conversion, and it is pure. Anything that depends on the network (resolving names,
 //! this machine's address) is passed as an argument or handled by a separate method.
 //!
-//! `server/config/load.rs` then adds what depends on this machine's memory and on the data directory. The configuration
+//! `startup/configure.rs` then adds what depends on this machine's memory and on the data directory. The configuration
 //! does not change after that.
 //!
 //! Some values are rejected only when they are used, because etcd does so, and users can see the difference.
@@ -29,7 +29,6 @@ mod convert;
 mod defaults;
 mod gates;
 mod host;
-pub(crate) mod load;
 mod logging;
 pub(crate) mod proxy;
 mod retention;
@@ -41,7 +40,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use kv_etcd_files::dirs::Dirs;
-use kv_net::{Url, tls};
+use kv_net::{Settings, Url, tls};
 use kv_raft::InitialCluster;
 use kv_runtime::threads;
 use kv_state::machine::command::Quota;
@@ -128,6 +127,19 @@ impl Config {
         match self.threads {
             0 => threads::default_connection_threads(),
             count => count.min(threads::MAX_CONNECTION_THREADS),
+        }
+    }
+
+    /// Returns the connection settings for a listener, without TLS.
+    pub(crate) fn listener(&self, http1: bool, http2: bool) -> Settings {
+        Settings {
+            is_essential: false,
+            max_concurrent_streams: self.max_concurrent_streams,
+            keepalive_interval: self.keepalive_interval,
+            keepalive_timeout: self.keepalive_timeout,
+            http1,
+            http2,
+            tls: None,
         }
     }
 

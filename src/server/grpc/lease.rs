@@ -34,7 +34,7 @@ pub(crate) async fn grant(
 ) -> Result<LeaseGrantResponse> {
     loop {
         let id = match request.id {
-            0 => call.member.services.lease_ids.next_positive(),
+            0 => call.member.lease_ids.next_positive(),
             id => id,
         };
         let command = Command::LeaseGrant(LeaseGrantRequest { id, ..request });

@@ -10,7 +10,6 @@ mod downgrade;
 mod election;
 mod health;
 mod history;
-pub(crate) mod ids;
 mod kv;
 mod lease;
 mod lock;
@@ -36,17 +35,14 @@ use kv_net::rpc::{Encoding, Method, Shape, head, message};
 use kv_net::{Remote, RequestBody, stream_methods};
 use kv_state::machine::follow;
 use kv_state::mvcc::txn;
-use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::body::{Body, refuse, reply};
 use super::call::Call;
-use super::member::{Admin, Member};
+use super::member::Member;
 use crate::audit;
 use crate::grpc::call_metrics::CallMetrics;
-use crate::grpc::ids::Ids;
-use crate::http::Http;
 
 type Result<T, E = Status> = std::result::Result<T, E>;
 
@@ -64,47 +60,6 @@ macro_rules! expect_reply {
     };
 }
 use expect_reply;
-
-/// The state that services keep between calls.
-pub(crate) struct Services {
-    lease_ids: Ids,
-    /// The keys of lock and election queues. Locked while a call starts or ends, not while it waits.
-    lock_keys: Mutex<lock_queue::Keys>,
-}
-
-impl Services {
-    pub(crate) fn new(admin: &Admin) -> Services {
-        Services {
-            lease_ids: Ids::new(admin.identity().member_id, admin.clock().wall_ms()),
-            lock_keys: Mutex::default(),
-        }
-    }
-}
-
-/// The services of one client address. Requests that are not gRPC calls go to plain HTTP.
-pub(crate) struct Router {
-    pub(crate) grpc: Option<Arc<Grpc>>,
-    pub(crate) http: Option<Arc<Http>>,
-}
-
-impl kv_net::Service for Router {
-    fn is_probe(&self, request: &Request<RequestBody>) -> bool {
-        self.http.is_some() && crate::http::is_probe(request.uri().path())
-    }
-
-    async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
-        kv_cli::headers::show(&request);
-        // Over TLS, browsers also use HTTP/2, so only the content type identifies a gRPC call.
-        let grpc = request.version() == http::Version::HTTP_2
-            && (!remote.is_secure || head::is_grpc(request.headers()));
-        match (&self.grpc, &self.http) {
-            (Some(service), _) if grpc => service.call(request, remote).await,
-            // Box the large future of a plain HTTP request, so that it does not enlarge the future of every gRPC call.
-            (_, Some(service)) => Box::pin(service.call(request, remote)).await,
-            _ => crate::http::empty(http::StatusCode::UNSUPPORTED_MEDIA_TYPE),
-        }
-    }
-}
 
 /// Serves the gRPC calls of a member, also for the JSON gateway.
 pub(crate) struct Grpc(Arc<Member>);

@@ -17,16 +17,42 @@ use kv_api::error::ApiError;
 use kv_base::release::VERSION;
 use kv_net::flow::Account;
 pub(crate) use kv_net::rpc::body::answer;
+use kv_net::rpc::head;
 use kv_net::{Remote, RequestBody, Service};
 
 use self::checks::Root;
 use self::gateway::Gateway;
 use self::v2::registry;
-pub(crate) use self::v2::{MAX_FORM_BYTES, error_response, is_v2_root};
+pub(crate) use self::v2::{MAX_FORM_BYTES, error_response};
 use super::body::Body;
 use super::grpc::Grpc;
 use super::member::Member;
 use crate::http::cors::{allow_origin, host_allowed, without_port};
+
+/// The services of one client address. Requests that are not gRPC calls go to plain HTTP.
+pub(crate) struct Router {
+    pub(crate) grpc: Option<Arc<Grpc>>,
+    pub(crate) http: Option<Arc<Http>>,
+}
+
+impl Service for Router {
+    fn is_probe(&self, request: &Request<RequestBody>) -> bool {
+        self.http.is_some() && is_probe(request.uri().path())
+    }
+
+    async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
+        kv_cli::headers::show(&request);
+        // Over TLS, browsers also use HTTP/2, so only the content type identifies a gRPC call.
+        let grpc = request.version() == Version::HTTP_2
+            && (!remote.is_secure || head::is_grpc(request.headers()));
+        match (&self.grpc, &self.http) {
+            (Some(service), _) if grpc => service.call(request, remote).await,
+            // Box the large future of a plain HTTP request, so that it does not enlarge the future of every gRPC call.
+            (_, Some(service)) => Box::pin(service.call(request, remote)).await,
+            _ => empty(StatusCode::UNSUPPORTED_MEDIA_TYPE),
+        }
+    }
+}
 
 /// The kind of a listener, which determines the paths that it serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -233,7 +259,7 @@ fn overloaded<B>(request: &Request<B>, error: ApiError) -> Response<Body> {
 }
 
 /// Returns true for metrics and health checks ([`pages`]). Their handlers never block on the store's lock or a disk.
-pub(crate) fn is_probe(path: &str) -> bool {
+fn is_probe(path: &str) -> bool {
     matches!(path, "/metrics" | "/health") || Root::of(path).is_some()
 }
 

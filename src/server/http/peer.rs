@@ -28,10 +28,8 @@ use crate::audit::Entry;
 use crate::body::Body;
 use crate::call::Credentials;
 use crate::member::{Admin, Member};
-use crate::startup::peer_dialer::{
-    ANY_MEMBER, CLUSTER_ID, FROM, OTHER_CLUSTER, PROTOCOL, TO, read_id,
-};
-use crate::startup::{peer_dialer, peer_port};
+use crate::peer_dialer::{ANY_MEMBER, CLUSTER_ID, FROM, OTHER_CLUSTER, PROTOCOL, TO, read_id};
+use crate::{member_list, peer_dialer};
 
 /// Maximum size in bytes of a request body on the peer port. These requests contain only one number, so they are far
 /// smaller.
@@ -212,7 +210,7 @@ async fn stop_if_founded_again(member: &Arc<Member>, (from, urls): (Identity, Ve
         known.removed.contains(&own.member_id)
             || known.has_run && known.own.member_id == own.member_id
     };
-    let found = peer_port::find_at(&member.config, &member.tls.dialer, &urls);
+    let found = member_list::find_at(&member.config, &member.tls.dialer, &urls);
     if from.cluster_id == own.cluster_id || found.await.is_ok_and(has_run_there) {
         member.admin.end(&Fault::Outdated(format!(
             "unknown member {:x} at {url} has connected with the ID of this cluster: this member was started without \
@@ -404,7 +402,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::startup::peer_dialer::PeerDialer;
+    use crate::peer_dialer::PeerDialer;
     use crate::testing::single_member::with_member;
 
     /// Opens a port that answers each request with `respond`, one at a time.

@@ -5,6 +5,8 @@
 
 mod admin;
 pub(crate) mod export;
+mod ids;
+pub(crate) mod lock_keys;
 pub(crate) mod tasks;
 
 use std::future::Future;
@@ -19,18 +21,24 @@ use kv_raft::{Directory, Identity, Node, Store};
 use kv_runtime::task::Tracker;
 use kv_state::auth::Caller;
 use kv_state::machine::{Command, Reply};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 pub(crate) use self::admin::Admin;
+use self::ids::Ids;
 use super::config::Config;
-use super::grpc::Services;
 use super::hub::Hub;
 use super::logins::Logins;
-use super::startup::running::Security;
 use super::tls::Tls;
 use super::traces::Traces;
+
+/// The TLS configuration and the login settings, which authenticate clients and peers.
+pub(crate) struct Security {
+    pub(crate) tls: Tls,
+    pub(crate) logins: Logins,
+}
 
 pub(crate) struct Member {
     pub(crate) config: Config,
@@ -43,7 +51,9 @@ pub(crate) struct Member {
     /// The sampler of call spans. `None` if distributed tracing is off.
     pub(crate) traces: Option<Traces>,
     pub(crate) logins: Logins,
-    pub(crate) services: Services,
+    pub(crate) lease_ids: Ids,
+    /// The keys of lock and election queues. Locked while a call starts or ends, not while it waits.
+    pub(crate) lock_keys: Mutex<lock_keys::Keys>,
     /// True once the member has started to serve clients.
     pub(crate) is_open: AtomicBool,
     /// Cancelled at shutdown to close client connections.
@@ -71,7 +81,8 @@ impl Member {
             config,
             store: node.store(),
             directory: node.directory(),
-            services: Services::new(&admin),
+            lease_ids: Ids::new(node.identity().member_id, admin.clock().wall_ms()),
+            lock_keys: Mutex::default(),
             admin,
             node,
             hub,

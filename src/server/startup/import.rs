@@ -7,8 +7,8 @@ use kv_etcd_files::import;
 use kv_runtime::blocking::blocking;
 use kv_state::machine::command;
 
-use super::peer_port;
 use crate::config::Config;
+use crate::member_list;
 
 /// If the flags name etcd's directories, returns `config` with the subdirectories for kv's files in their place.
 pub(crate) fn with_own_dirs(config: Config) -> Config {
@@ -47,7 +47,7 @@ pub(crate) async fn run(config: &Config) -> Result<(), Fault> {
         },
         // etcd serves the v2 API only if the flag is set.
         needs_v2: config.enable_v2 && config.explicit.enable_v2,
-        has_others: !peer_port::others(config).is_empty(),
+        has_others: !member_list::others(config).is_empty(),
     };
     blocking(move || import::run(&dirs, &options)).await
 }

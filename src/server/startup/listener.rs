@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::running::listener_task;
 use crate::body::Body;
 use crate::http::{error, pages, peer};
-use crate::startup::peer_dialer;
+use crate::peer_dialer;
 
 /// The peer URLs of the running members that have connected during startup.
 pub(crate) type Callers = Arc<Mutex<BTreeSet<Url>>>;

@@ -3,12 +3,12 @@
 //! Addresses are bound first, so that a port in use is reported before any file is changed. Clients are served last,
 //! after the member is published to the cluster.
 
-pub(crate) mod addresses;
+pub(crate) mod configure;
+pub(crate) mod greeting;
 pub(crate) mod import;
 pub(crate) mod late_disk;
 pub(crate) mod listener;
 pub(crate) mod log_line;
-pub(crate) mod peer_dialer;
 pub(crate) mod peer_port;
 pub(crate) mod repair;
 pub(crate) mod running;
@@ -35,20 +35,19 @@ use kv_storage::disk::RealDisk;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use self::addresses::settings;
 use super::config::Config;
 use super::discovery;
 use super::discovery::Refusal;
 use super::logins::Logins;
-use super::member::Member;
+use super::member::{Member, Security};
 use super::tls::Tls;
-use crate::config::load::Configured;
+use crate::peer_dialer::PeerDialer;
+use crate::startup::configure::Configured;
 use crate::startup::late_disk::Directories;
 use crate::startup::listener::StartupListener;
-use crate::startup::peer_dialer::PeerDialer;
 use crate::startup::peer_port::Network;
-use crate::startup::running::{Running, Security};
-use crate::v2_proxy;
+use crate::startup::running::Running;
+use crate::{member_list, v2_proxy};
 
 /// How often startup tries again to lock a data directory that another process has locked.
 const LOCK_RETRY: Duration = Duration::from_millis(100);
@@ -202,7 +201,7 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted>
     let settings = Settings {
         tls: tls.metrics.clone(),
         is_essential: true,
-        ..settings(config, true, true)
+        ..config.listener(true, true)
     };
     let listener = StartupListener::for_probes(&sockets.metrics, &settings);
     let listener = listener.map_err(Fault::no_resource)?;
@@ -373,7 +372,7 @@ fn environment(tls: &Tls) -> kv_raft::Environment {
 
 /// Returns true if this member would found a cluster by itself after a loss of its disk.
 fn founds_alone(config: &Config) -> bool {
-    let lists_others = config.discovery.is_some() || !peer_port::others(config).is_empty();
+    let lists_others = config.discovery.is_some() || !member_list::others(config).is_empty();
     config.join.is_empty() && !config.existing && !lists_others
 }
 

@@ -17,15 +17,13 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::config::Config;
-use crate::grpc::{Grpc, Router};
-use crate::http::{Http, Surface};
+use crate::grpc::Grpc;
+use crate::http::{Http, Router, Surface};
 use crate::hub::{Hub, HubTask};
-use crate::logins::Logins;
-use crate::member::Member;
-use crate::startup::addresses::{greet, settings};
+use crate::member::{Member, Security};
+use crate::startup::greeting::greet;
 use crate::tasks::compactor::ReclaimLimits;
 use crate::tasks::{compactor, corruption, leases, monitor, quorum, quota, version};
-use crate::tls::Tls;
 use crate::traces::Traces;
 
 /// At shutdown, how long peer connections may take to end.
@@ -36,12 +34,6 @@ const TASK_DRAIN: Duration = Duration::from_secs(2);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a starting member waits until it may vote in Raft elections. After this time, it serves clients anyway.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The TLS configuration and the login settings, which authenticate clients and peers.
-pub(crate) struct Security {
-    pub(crate) tls: Tls,
-    pub(crate) logins: Logins,
-}
 
 /// A member with its listeners and background tasks. Dropping it aborts them.
 pub(crate) struct Running {
@@ -84,7 +76,8 @@ impl Running {
             peers,
             peer_addresses: peer.iter().map(|bound| bound.address.clone()).collect(),
         };
-        monitor::describe(&running.member);
+        let last_repair = super::repair::of(&running.member.config).last_repair();
+        monitor::describe(&running.member, last_repair);
         running.start_background_tasks(hub_task);
         let stop = running.background.stop.clone();
         let reclaim = compactor::reclaim(node, limits, reclaimed, stop);
@@ -115,10 +108,6 @@ impl Running {
         self.background.spawn_graceful("quota", quota);
     }
 
-    pub(crate) fn settings(&self, http1: bool, http2: bool) -> Settings {
-        settings(&self.member.config, http1, http2)
-    }
-
     fn serve_peers(&self, peer: Vec<Bound>) {
         let service = Arc::new(Http::new(self.member.clone(), Surface::Peer));
         for bound in peer {
@@ -129,7 +118,7 @@ impl Running {
                 Settings {
                     tls: self.member.tls.peer.clone(),
                     is_essential: true,
-                    ..self.settings(true, false)
+                    ..self.member.config.listener(true, false)
                 },
                 self.peers.stop.clone(),
             );
@@ -149,7 +138,7 @@ impl Running {
                 Settings {
                     tls: self.member.tls.metrics.clone(),
                     is_essential: true,
-                    ..self.settings(true, true)
+                    ..self.member.config.listener(true, true)
                 },
                 self.member.stop.clone(),
             );
@@ -244,7 +233,7 @@ impl Running {
                     router.clone(),
                     Settings {
                         tls: self.member.tls.client.clone(),
-                        ..self.settings(http1, http2)
+                        ..self.member.config.listener(http1, http2)
                     },
                     self.member.stop.clone(),
                 );

@@ -9,9 +9,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::config::Config;
 use crate::flags;
-use crate::grpc::{Grpc, Router};
+use crate::grpc::Grpc;
+use crate::http::Router;
 use crate::logins::Logins;
-use crate::startup::running::{Running, Security};
+use crate::member::Security;
+use crate::startup::running::Running;
 use crate::tls::Tls;
 
 /// A running member. Call [`Embedded::stop`] to stop it: dropping it is not enough.
@@ -62,7 +64,7 @@ impl Embedded {
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let settings = self.running.settings(false, true);
+        let settings = self.running.member.config.listener(false, true);
         let stop = self.running.member.stop.clone();
         kv_net::serve_stream(io, self.router.clone(), settings, stop)
     }

@@ -16,7 +16,8 @@ use kv_storage::disk::{Disk, RealDisk};
 use crate::call::Call;
 use crate::config::tests::config;
 use crate::logins::Logins;
-use crate::startup::running::{Running, Security};
+use crate::member::Security;
+use crate::startup::running::Running;
 use crate::tls::Tls;
 
 /// Runs `test` with a member that is the leader. `name` is part of the name of its data directory.

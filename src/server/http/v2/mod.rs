@@ -30,13 +30,12 @@ use kv_state::v2::{Code, Refusal};
 use serde_json::json;
 
 use self::auth::Login;
-pub(crate) use self::auth::is_v2_root;
 use super::{JSON, answer, method_not_allowed, not_found};
 use crate::audit::Entry;
 use crate::body::Body;
 use crate::call::Credentials;
 use crate::member::Member;
-use crate::startup::peer_dialer::CLUSTER_ID;
+use crate::peer_dialer::CLUSTER_ID;
 
 const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::member::Member;
-use crate::startup::peer_dialer::CLUSTER_ID;
+use crate::peer_dialer::CLUSTER_ID;
 
 /// Another member's response to a hash request.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]

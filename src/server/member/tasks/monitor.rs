@@ -84,7 +84,7 @@ async fn announce(member: &Member, urls: &[String]) -> Result<(), Error> {
 }
 
 /// Sets the gauges that do not change while the member runs.
-pub(crate) fn describe(member: &Member) {
+pub(crate) fn describe(member: &Member, last_repair_ms: Option<i64>) {
     let id = format!("{:x}", member.identity().member_id);
     metrics::VERSION.with_label_values(&[VERSION]).set(1);
     let own = env!("CARGO_PKG_VERSION");
@@ -92,8 +92,7 @@ pub(crate) fn describe(member: &Member) {
     metrics::GO_VERSION.with_label_values(&["none"]).set(1);
     metrics::SERVER_ID.with_label_values(&[&id]).set(1);
     metrics::QUOTA.set(member.config.quota.reported());
-    let last_ms = crate::startup::repair::of(&member.config).last_repair();
-    metrics::DATA_REPLACED.set(last_ms.unwrap_or_default() / 1000);
+    metrics::DATA_REPLACED.set(last_repair_ms.unwrap_or_default() / 1000);
     // Export the two metric series of the v2 store from the start. etcd always has them, because it uses its v2 store
     // at startup.
     metrics::STORE_READS.with_label_values(&["getRecursive"]);

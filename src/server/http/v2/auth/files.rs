@@ -7,30 +7,11 @@ use kv_state::v2::{Code, Refusal};
 
 use super::super::propose;
 use super::HttpError;
+use crate::call::v2::{ENABLED_FILE, read};
 use crate::member::Member;
-
-/// The file that says whether authentication is on.
-pub(crate) const ENABLED_FILE: &str = "enabled";
-
-pub(crate) fn read(member: &Member, name: &str) -> Option<String> {
-    member.store.v2_value(&auth_path(name))
-}
 
 pub(crate) fn names(member: &Member, directory: &str) -> Vec<String> {
     member.store.v2_names(&auth_path(directory))
-}
-
-pub(crate) fn is_enabled(member: &Member) -> bool {
-    read(member, ENABLED_FILE).as_deref() == Some("true")
-}
-
-/// Returns true if the name is valid for a user or role. Other names could be paths to files that any client can write.
-pub(crate) fn is_name(name: &str) -> bool {
-    !matches!(name, "" | "." | "..") && !name.contains(['/', '\0'])
-}
-
-pub(crate) fn file(directory: &str, name: &str) -> String {
-    format!("{directory}/{name}")
 }
 
 /// Creates the v2 store's directories for users and roles, and its `enabled` file, unless that file exists.
@@ -110,19 +91,4 @@ fn internal_error(refusal: &Refusal) -> HttpError {
     tracing::warn!(error = %refusal, "cannot change users or roles of the v2 API");
     let status = StatusCode::INTERNAL_SERVER_ERROR;
     (status, "Internal Server Error".into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_cannot_be_paths() {
-        for name in ["", ".", "..", "../../1/evil", "a/b", "a\0b", "..\0a"] {
-            assert!(!is_name(name), "{name:?}");
-        }
-        for name in ["root", "...", "a.b", "a b"] {
-            assert!(is_name(name), "{name:?}");
-        }
-    }
 }

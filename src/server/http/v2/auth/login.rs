@@ -1,43 +1,19 @@
-//! Authenticates v2 requests and checks their permissions.
+//! Reads the credentials of v2 requests, and checks their permissions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
-use http::{HeaderValue, header};
+use http::header;
 use kv_net::Remote;
 use kv_net::flow::Account;
-use kv_state::auth::Secret;
 
 use super::super::{BufferedRequest, passes_v3};
-use super::files::is_enabled;
-use super::roles::{Role, User};
-use super::{Entry, GUEST, ROOT};
+use super::roles::Role;
+use super::{Entry, GUEST};
 use crate::audit;
 use crate::call::Credentials;
+use crate::call::v2::{Claim, Login, is_enabled};
 use crate::member::Member;
-
-/// The credentials of a request. They are not verified yet.
-pub(crate) struct Login {
-    user: Claim,
-    /// The v3 credentials, which are checked while v2 authentication is off.
-    v3: Credentials,
-    client: Arc<Account>,
-    /// The connection, whose calls count for the user once that is verified. `None` for a call of the v3 API.
-    remote: Option<Arc<Remote>>,
-}
-
-enum Claim {
-    Anonymous,
-    Malformed,
-    Basic {
-        user: String,
-        password: String,
-    },
-    /// The user name from a verified client certificate.
-    Certificate(String),
-}
 
 /// What a request does with its key.
 #[derive(Clone, Copy)]
@@ -72,19 +48,6 @@ pub(crate) fn account(request: &BufferedRequest) -> Arc<Account> {
     remote.map(|remote| remote.account()).unwrap_or_default()
 }
 
-impl Claim {
-    fn basic(value: &HeaderValue) -> Option<Claim> {
-        let (kind, code) = value.to_str().ok()?.split_once(' ')?;
-        let code = Some(code).filter(|_| kind.eq_ignore_ascii_case("basic"))?;
-        let text = String::from_utf8(BASE64_STANDARD.decode(code).ok()?).ok()?;
-        let (user, password) = text.split_once(':')?;
-        Some(Claim::Basic {
-            user: user.to_string(),
-            password: password.to_string(),
-        })
-    }
-}
-
 impl Login {
     pub(crate) fn of(request: &BufferedRequest) -> Login {
         let v3 = Credentials::new(request.headers(), request.extensions().get());
@@ -92,20 +55,6 @@ impl Login {
         Login {
             remote: request.extensions().get().cloned(),
             ..Login::new(header, v3, account(request))
-        }
-    }
-
-    fn new(header: Option<&HeaderValue>, v3: Credentials, client: Arc<Account>) -> Login {
-        let user = match (header, v3.certificate()) {
-            (Some(value), _) => Claim::basic(value).unwrap_or(Claim::Malformed),
-            (None, Some(name)) => Claim::Certificate(name.into()),
-            (None, None) => Claim::Anonymous,
-        };
-        Login {
-            user,
-            v3,
-            client,
-            remote: None,
         }
     }
 
@@ -117,42 +66,6 @@ impl Login {
             }
             _ => audit::user(member, &self.v3),
         }
-    }
-
-    async fn has_root_role(&self, member: &Member) -> bool {
-        let roles = self.roles(member).await;
-        roles.is_some_and(|roles| roles.contains(ROOT))
-    }
-
-    /// Returns the user's roles if the user exists and the password is correct.
-    async fn roles(&self, member: &Member) -> Option<BTreeSet<String>> {
-        let user = match &self.user {
-            Claim::Anonymous | Claim::Malformed => return None,
-            Claim::Certificate(name) => User::find(member, name)?,
-            Claim::Basic { user, password } => {
-                // An unknown user takes as long as root, or the time would show which users exist.
-                let found = User::find(member, user);
-                let is_real = found.is_some();
-                let hash = found.or_else(|| User::find(member, ROOT))?.password;
-                let secret = Secret {
-                    hash: hash.clone().into_bytes(),
-                    is_real,
-                    ..Secret::default()
-                };
-                let passwords = &member.logins.passwords;
-                let checked = passwords
-                    .check(&self.client, password.clone(), secret)
-                    .await;
-                // The check can wait for a long time. The user may have been changed or deleted meanwhile.
-                let user = User::find(member, user).filter(|user| user.password == hash);
-                user.filter(|_| checked)?
-            }
-        };
-        if let Some(remote) = &self.remote {
-            let (rules, certificate) = (&member.config.priorities, remote.common_name.as_deref());
-            remote.enter(&user.user, rules.of(&user.user, certificate, None, &[]));
-        }
-        Some(user.roles.unwrap_or_default())
     }
 }
 
@@ -201,13 +114,6 @@ pub(crate) async fn is_root(member: &Member, login: &Login) -> bool {
     }
 }
 
-/// Returns true if v2 authentication is off, or if a call of the v3 API comes from a v2 user with the root role.
-pub(crate) async fn is_v2_root(member: &Member, credentials: &Credentials) -> bool {
-    let (header, client) = credentials.header().unzip();
-    let login = Login::new(header, credentials.clone(), client.unwrap_or_default());
-    !is_enabled(member) || login.has_root_role(member).await
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -219,7 +125,7 @@ mod tests {
         request.extensions_mut().insert(remote);
         let login = Login::of(&request);
         assert!(matches!(login.user, Claim::Certificate(name) if name == "someone"));
-        let mark = HeaderValue::from_static("");
+        let mark = http::HeaderValue::from_static("");
         request.headers_mut().insert(crate::call::VIA_GATEWAY, mark);
         assert!(matches!(Login::of(&request).user, Claim::Anonymous));
     }

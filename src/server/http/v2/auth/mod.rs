@@ -18,16 +18,16 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-pub(crate) use self::files::is_enabled;
-use self::files::{ENABLED_FILE, file, is_name, names, read, remove, write};
-pub(crate) use self::login::{Login, Use, account, is_root, is_v2_root, may_use};
-use self::roles::{Permissions, Role, User};
+use self::files::{names, remove, write};
+pub(crate) use self::login::{Use, account, is_root, may_use};
+use self::roles::{Permissions, Role};
 use super::{BufferedRequest, error_response, form, method_not_allowed, no_credentials};
 use crate::body::Body;
+use crate::call::v2::{ENABLED_FILE, ROOT, USERS, User, file, find_user, is_name, read};
+pub(crate) use crate::call::v2::{Login, is_enabled};
 use crate::http::{JSON, answer, not_found};
 use crate::member::Member;
 
-const ROOT: &str = "root";
 const GUEST: &str = "guest";
 
 /// An HTTP status and an error text, which is sent as `{"message":…}`.
@@ -69,7 +69,7 @@ trait Entry: Clone + PartialEq + Serialize + DeserializeOwned + Send + 'static {
 
 impl Entry for User {
     const KIND: &str = "User";
-    const DIRECTORY: &str = "users";
+    const DIRECTORY: &str = USERS;
     const UNCHANGED: &str = "User not updated. Use grant/revoke/password to update the user.";
     const MISSING: &str = "does not exist";
 
@@ -78,15 +78,7 @@ impl Entry for User {
     }
 
     fn find(member: &Member, name: &str) -> Option<User> {
-        if !is_name(name) {
-            return None;
-        }
-        let text = read(member, &file(User::DIRECTORY, name))?;
-        let mut user: User = serde_json::from_str(&text).ok()?;
-        if name == ROOT {
-            user.roles.get_or_insert_default().insert(ROOT.into());
-        }
-        Some(user)
+        find_user(member, name)
     }
 
     fn show(self, member: &Member) -> Response<Body> {

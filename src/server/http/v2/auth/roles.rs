@@ -1,23 +1,10 @@
-//! The JSON format of v2 users and roles, and the permission check for a role.
+//! The JSON format of v2 roles, and the permission check for a role.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
 use super::{HttpError, ROOT, conflict};
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct User {
-    pub(crate) user: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) password: String,
-    pub(crate) roles: Option<BTreeSet<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) grant: Option<Vec<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) revoke: Option<Vec<String>>,
-}
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]

@@ -26,7 +26,8 @@ use parking_lot::Mutex;
 use super::*;
 use crate::config::tests::config;
 use crate::logins::Logins;
-use crate::startup::running::{Running, Security};
+use crate::member::Security;
+use crate::startup::running::Running;
 use crate::tls::Tls;
 
 const QUOTA: u64 = 4_000_000;

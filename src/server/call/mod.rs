@@ -5,6 +5,8 @@
 //! This member may lag behind the others. So a request that passes the early check is checked again on the data that it
 //! uses: when a write is applied, or when a read starts. A request is rejected only after this member has caught up.
 
+pub(crate) mod v2;
+
 use std::sync::Arc;
 
 use futures_util::FutureExt;
@@ -18,7 +20,7 @@ use kv_state::machine::{Command, Reply};
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::http::is_v2_root;
+use self::v2::is_v2_root;
 use super::logins::Tokens;
 use super::member::Member;
 

@@ -1,24 +1,11 @@
-//! The settings of the listeners, and the startup message for a terminal.
+//! The startup message for a terminal.
 
 use kv_cli::terminal;
 use kv_cli::terminal::Terminal;
-use kv_net::{Settings, Url};
+use kv_net::Url;
 use kv_runtime::telemetry;
 
 use crate::config::Config;
-
-/// Returns the connection settings for a listener, without TLS.
-pub(crate) fn settings(config: &Config, http1: bool, http2: bool) -> Settings {
-    Settings {
-        is_essential: false,
-        max_concurrent_streams: config.max_concurrent_streams,
-        keepalive_interval: config.keepalive_interval,
-        keepalive_timeout: config.keepalive_timeout,
-        http1,
-        http2,
-        tls: None,
-    }
-}
 
 /// At a terminal, prints the listen addresses and a first command to try.
 pub(crate) fn greet(config: &Config) {

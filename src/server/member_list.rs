@@ -1,0 +1,356 @@
+//! Fetches the member lists of other members, and finds this member in them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::Duration;
+
+use futures_util::future::select_ok;
+use http::StatusCode;
+use kv_api::etcdserverpb::Member;
+use kv_base::release::CLUSTER_VERSION;
+use kv_net::dns::resolve;
+use kv_net::{Dialer, Page, Url, tls};
+use kv_raft::Identity;
+use kv_raft::admission::{KnownMember, Reply, Roster};
+use kv_runtime::blocking::blocking;
+use serde::Deserialize;
+use tracing::warn;
+
+use crate::config::{Config, resolved};
+use crate::peer_dialer;
+use crate::tasks::version;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The timeout for an address of `--join`. A member that still loads its data accepts connections without responding.
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
+
+const NOT_LISTED: &str =
+    "no member of the cluster has this member's peer URLs; check --initial-advertise-peer-urls";
+
+pub(crate) type Members = BTreeMap<String, Vec<Url>>;
+
+/// Resolves a host name to an address. May block.
+type Resolve = fn(&str) -> Option<String>;
+
+/// A member in the response of `/members`.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Row {
+    id: u64,
+    #[serde(rename = "peerURLs")]
+    peer_urls: Vec<String>,
+    #[serde(default)]
+    is_learner: bool,
+    /// The member's client URLs. Empty until it has started for the first time.
+    #[serde(default, rename = "clientURLs")]
+    client_urls: Vec<String>,
+}
+
+/// The response of `/members`.
+struct MemberList {
+    cluster_id: u64,
+    rows: Vec<Row>,
+    removed: Vec<u64>,
+}
+
+/// The addresses of the other members in `--join` or `--initial-cluster`.
+pub(crate) fn others(config: &Config) -> Vec<Url> {
+    if !config.join.is_empty() {
+        let mut others = config.join.clone();
+        // `--init` binds no address, so another process may have this one.
+        others.retain(|url| config.init || !config.advertise_peer.contains(url));
+        return others;
+    }
+    // As in etcd, a member with data ignores an invalid value. For a member without data, `Config::bootstrap_members`
+    // reports the error.
+    let Ok(members) = config.initial_cluster.members() else {
+        return Vec::new();
+    };
+    let others = members.iter().filter(|(name, _)| **name != config.name);
+    others.flat_map(|(_, urls)| urls).cloned().collect()
+}
+
+pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
+    let dialer = dialer.clone().connecting_within(peer_dialer::CONNECT_LIMIT);
+    let page = match dialer.get(&url.target(), "/members", LOCATE_TIMEOUT).await {
+        Ok(page) => page,
+        Err(error) => return failure(&url, &error),
+    };
+    let incarnation = peer_dialer::read_id(&page.headers, peer_dialer::INCARNATION);
+    let (Some(list), Some(incarnation @ 1..)) = (read_members(&page), incarnation) else {
+        return match page.status {
+            StatusCode::SERVICE_UNAVAILABLE => Reply::NoCluster(format!("{url} has no data")),
+            StatusCode::BAD_REQUEST if !url.is_secure() => Reply::Refused(format!(
+                "{url} requires TLS; give this member the --cluster-key-file of the others, or peer certificates"
+            )),
+            status => Reply::Later(format!(
+                "{url} sent no member list ({status}): the member is still starting, or this is not the peer port of kv"
+            )),
+        };
+    };
+    let members = list.rows.into_iter().map(|row| Member {
+        id: row.id,
+        peer_ur_ls: row.peer_urls,
+        client_ur_ls: row.client_urls,
+        ..Member::default()
+    });
+    Reply::Clusters(vec![Roster {
+        cluster_id: list.cluster_id,
+        incarnation,
+        members: members.collect(),
+    }])
+}
+
+/// Describes a failed request. Waiting does not help if either side has rejected a certificate.
+fn failure(url: &Url, error: &io::Error) -> Reply {
+    match (
+        tls::refusal(error),
+        url.target().address.dial_failure(error),
+    ) {
+        (Some(reason), _) => Reply::Refused(format!("{url}: {reason}")),
+        (None, Some(reason)) => Reply::NoCluster(reason),
+        _ if error.kind() == io::ErrorKind::HostUnreachable => {
+            Reply::NoCluster(format!("{url}: {error}"))
+        }
+        // A process has accepted the connection.
+        _ => Reply::Later(format!("{url}: {error}")),
+    }
+}
+
+/// Asks all `others` for the member that has this member's peer URLs. Returns the first successful answer.
+pub(crate) async fn find_at(
+    config: &Config,
+    dialer: &Dialer,
+    others: &[Url],
+) -> Result<KnownMember, String> {
+    if others.is_empty() {
+        return Err("the flags list no other member".into());
+    }
+    let asks = others.chunks(1).map(|other| {
+        Box::pin(async move {
+            let (own, list) = fetch_own(config, dialer, other).await?;
+            Ok(known(own.ok_or(NOT_LISTED)?, list))
+        })
+    });
+    select_ok(asks).await.map(|(known, _)| known)
+}
+
+/// Fetches the member list from one of the `others`. Also returns the member that has this member's peer URLs.
+async fn fetch_own(
+    config: &Config,
+    dialer: &Dialer,
+    others: &[Url],
+) -> Result<(Option<u64>, MemberList), String> {
+    let (list, urls) = (
+        fetch_members(dialer, others).await?,
+        config.advertise_peer.clone(),
+    );
+    Ok(blocking(move || (find_own(&urls, &list.rows, resolve), list)).await)
+}
+
+fn find_own(urls: &[Url], rows: &[Row], resolve: Resolve) -> Option<u64> {
+    let own: BTreeSet<String> = urls.iter().map(|url| resolved(url, &resolve)).collect();
+    let mut rows = rows.iter();
+    let found = rows.find(|row| resolve_all(&row.peer_urls, resolve) == own);
+    found.map(|row| row.id)
+}
+
+fn has_run(id: u64, rows: &[Row]) -> bool {
+    rows.iter()
+        .any(|row| row.id == id && !row.client_urls.is_empty())
+}
+
+fn known(own: u64, list: MemberList) -> KnownMember {
+    let rows = list.rows;
+    let voters = rows.iter().filter(|row| !row.is_learner);
+    let (all, others) = (
+        voters.clone().count(),
+        voters.filter(|row| row.id != own).count(),
+    );
+    KnownMember {
+        own: Identity {
+            cluster_id: list.cluster_id,
+            member_id: own,
+        },
+        has_run: has_run(own, &rows),
+        members: rows
+            .into_iter()
+            .map(|row| (row.id, row.peer_urls))
+            .collect(),
+        removed: list.removed,
+        dispensable: others > all / 2,
+    }
+}
+
+pub(crate) fn resolve_all(urls: &[String], resolve: Resolve) -> BTreeSet<String> {
+    let urls = urls.iter().map(|text| match Url::parse(text) {
+        Ok(url) => resolved(&url, &resolve),
+        Err(_) => text.clone(),
+    });
+    urls.collect()
+}
+
+/// Finds a member without data in the running cluster.
+///
+/// A new member is found by its name, and `--initial-cluster` must list exactly the members of the cluster, as in etcd. A
+/// member that has run before has lost its data, and may have an outdated list. It is found by its address.
+pub(crate) async fn find_by_name(
+    config: &Config,
+    dialer: &Dialer,
+    members: &Members,
+) -> Result<KnownMember, String> {
+    let others = others(config);
+    let (own, list) = fetch_own(config, dialer, &others).await?;
+    check_versions(dialer, &others).await?;
+    if let Some(own) = own
+        && has_run(own, &list.rows)
+    {
+        return Ok(known(own, list));
+    }
+    let learners = list.rows.iter().filter(|row| row.is_learner).count();
+    if learners > config.max_learners {
+        let text = format!(
+            "the cluster has {learners} learners, more than --max-learners={} allows; start this member with a higher limit",
+            config.max_learners
+        );
+        return Err(text);
+    }
+    let (name, members) = (config.name.clone(), members.clone());
+    let (own, list) = blocking(move || (find(&name, &members, &list.rows, resolve), list)).await;
+    Ok(known(own?, list))
+}
+
+fn read_members(page: &Page) -> Option<MemberList> {
+    let removed = page.headers.get(peer_dialer::REMOVED);
+    let removed = removed
+        .and_then(|ids| ids.to_str().ok())
+        .unwrap_or_default();
+    let removed = removed
+        .split(',')
+        .flat_map(|id| u64::from_str_radix(id, 16));
+    let list = MemberList {
+        cluster_id: peer_dialer::cluster_id(page)?,
+        rows: serde_json::from_slice(&page.body).ok()?,
+        removed: removed.collect(),
+    };
+    page.status.is_success().then_some(list)
+}
+
+async fn fetch_members(dialer: &Dialer, others: &[Url]) -> Result<MemberList, String> {
+    let mut sorted = others.to_vec();
+    sorted.sort();
+    for url in sorted {
+        match dialer.get(&url.target(), "/members", REQUEST_TIMEOUT).await {
+            // Status 503 means that the other member is still starting: try the next one.
+            Ok(page) if page.status == StatusCode::SERVICE_UNAVAILABLE => {}
+            Ok(page) => match read_members(&page) {
+                // The other member has not applied any entry yet.
+                Some(list) if list.rows.is_empty() => {}
+                Some(list) => return Ok(list),
+                None => {
+                    warn!(address = %url, "cannot read the member list that another member returned");
+                }
+            },
+            Err(error) => warn!(
+                address = %url,
+                error = %error,
+                "failed to get cluster response"
+            ),
+        }
+    }
+    Err("cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs".into())
+}
+
+/// Fails if the cluster version is newer than this member's, or older than 3.0.
+async fn check_versions(dialer: &Dialer, others: &[Url]) -> Result<(), String> {
+    #[derive(Deserialize)]
+    struct Versions {
+        etcdcluster: String,
+    }
+    let own = version::read(CLUSTER_VERSION);
+    for url in others {
+        let Ok(page) = dialer.get(&url.target(), "/version", REQUEST_TIMEOUT).await else {
+            continue;
+        };
+        let versions: Option<Versions> = serde_json::from_slice(&page.body).ok();
+        // Accept a cluster that has no version yet: it will choose one that this member supports.
+        let cluster = versions.and_then(|versions| version::read(&versions.etcdcluster));
+        if cluster.is_some_and(|cluster| cluster < (3, 0) || Some(cluster) > own) {
+            return Err("incompatible with current running cluster".into());
+        }
+    }
+    Ok(())
+}
+
+/// Matches each member of the cluster with an entry of `--initial-cluster` by its peer URLs. Returns the ID of the
+/// member called `name`.
+fn find(name: &str, members: &Members, rows: &[Row], resolve: Resolve) -> Result<u64, String> {
+    if members.len() != rows.len() {
+        return Err("error validating peerURLs: member count is unequal".into());
+    }
+    let local: BTreeMap<BTreeSet<String>, &str> = members
+        .iter()
+        .map(|(name, urls)| {
+            let urls = urls.iter().map(|url| resolved(url, &resolve));
+            (urls.collect(), name.as_str())
+        })
+        .collect();
+    let mut own = None;
+    for row in rows {
+        let urls = resolve_all(&row.peer_urls, resolve);
+        match local.get(&urls) {
+            Some(found) if *found == name => own = Some(row.id),
+            Some(_) => {}
+            None => {
+                return Err(format!(
+                    "error validating peerURLs: PeerURLs: no match found for existing member ({:x}, {:?})",
+                    row.id, row.peer_urls
+                ));
+            }
+        }
+    }
+    own.ok_or_else(|| format!("couldn't find local name {name:?} in the running cluster"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_finds_itself_by_its_addresses() {
+        let url = |text: &str| Url::parse(text).expect("an address");
+        let members = Members::from([
+            ("a".to_string(), vec![url("http://a:1")]),
+            ("b".to_string(), vec![url("http://b:2"), url("http://b:1")]),
+        ]);
+        let row = |id, urls: &[&str]| Row {
+            id,
+            peer_urls: urls.iter().map(|url| url.to_string()).collect(),
+            is_learner: false,
+            client_urls: Vec::new(),
+        };
+        let resolve = |host: &str| Some(host.replace("alias", "a"));
+        let both = ["http://b:1", "http://b:2"];
+        let cases = [
+            (vec![row(1, &["http://a:1"]), row(2, &both)], Ok(2)),
+            (vec![row(1, &["http://alias:1"]), row(2, &both)], Ok(2)),
+            (vec![row(2, &both)], Err("member count is unequal")),
+            (
+                vec![row(1, &["http://a:1"]), row(2, &both[..1])],
+                Err("PeerURLs: no match found for existing member"),
+            ),
+        ];
+        for (rows, expected) in cases {
+            match (find("b", &members, &rows, resolve), expected) {
+                (Ok(id), Ok(expected)) => assert_eq!(id, expected),
+                (Err(text), Err(expected)) => assert!(text.contains(expected), "{text}"),
+                (found, _) => panic!("{rows:?}: {found:?}"),
+            }
+        }
+        let rows = [row(1, &["http://alias:1"]), row(2, &both)];
+        assert_eq!(find_own(&members["a"], &rows, resolve), Some(1));
+        assert_eq!(find_own(&members["b"], &rows, resolve), Some(2));
+        assert_eq!(find_own(&members["b"][..1], &rows, resolve), None);
+    }
+}
