@@ -18,6 +18,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tracing::warn;
 
+use crate::flags::FlagValues;
+
 /// Maximum number of spans that wait to be exported: the default of OpenTelemetry's batch processor, which etcd uses.
 const MAX_QUEUED_SPANS: usize = 2048;
 /// Maximum number of spans in one export request.
@@ -29,21 +31,11 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum interval between warnings about failed exports.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The values of the `--distributed-tracing-…` flags.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Settings {
-    pub(crate) address: String,
-    pub(crate) service: String,
-    /// The service instance ID that spans are exported with. May be empty.
-    pub(crate) instance: String,
-    /// Sampling rate per million, for calls without a `traceparent` header.
-    pub(crate) rate: u32,
-}
-
 /// Samples calls and queues their spans.
 #[derive(Clone, Debug)]
 pub(crate) struct Traces {
     spans: mpsc::Sender<Span>,
+    /// Sampling rate per million, for calls without a `traceparent` header.
     rate: u32,
 }
 
@@ -99,15 +91,12 @@ fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
 impl Traces {
     /// Creates the sampler, and the task that exports the queued spans until `stop`.
     pub(crate) fn new(
-        settings: Settings,
+        flags: FlagValues,
+        rate: u32,
         stop: CancellationToken,
     ) -> (Traces, impl Future<Output = ()> + Send) {
         let (spans, waiting) = mpsc::channel(MAX_QUEUED_SPANS);
-        let traces = Traces {
-            spans,
-            rate: settings.rate,
-        };
-        (traces, export(settings, waiting, stop))
+        (Traces { spans, rate }, export(flags, waiting, stop))
     }
 
     /// Starts the span of a call, or returns `None` if the call is not sampled.
@@ -171,10 +160,10 @@ fn now() -> u64 {
     now.map_or(0, |now| u64::try_from(now.as_nanos()).unwrap_or(u64::MAX))
 }
 
-async fn export(settings: Settings, mut waiting: mpsc::Receiver<Span>, stop: CancellationToken) {
+async fn export(flags: FlagValues, mut waiting: mpsc::Receiver<Span>, stop: CancellationToken) {
     let config = Config {
         request_timeout: Some(EXPORT_TIMEOUT),
-        ..Config::new([settings.address.clone()])
+        ..Config::new([flags.distributed_tracing_address.clone()])
     };
     let client = match Client::connect(config).await {
         Ok(client) => client,
@@ -185,13 +174,13 @@ async fn export(settings: Settings, mut waiting: mpsc::Receiver<Span>, stop: Can
     let mut last_warning: Option<Instant> = None;
     while let Some(spans) = batch(&mut waiting, &stop).await {
         let count = spans.len();
-        let Err(error) = client.export(&settings.envelope(spans)).await else {
+        let Err(error) = client.export(&envelope(&flags, spans)).await else {
             continue;
         };
         if last_warning.is_none_or(|last_warning| last_warning.elapsed() > WARN_INTERVAL) {
             last_warning = Some(Instant::now());
             warn!(
-                address = settings.address,
+                address = flags.distributed_tracing_address,
                 spans = count,
                 error = %error,
                 "cannot export traces to the collector; these spans are lost"
@@ -224,28 +213,27 @@ async fn batch(waiting: &mut mpsc::Receiver<Span>, stop: &CancellationToken) -> 
     Some(spans)
 }
 
-impl Settings {
-    fn envelope(&self, spans: Vec<Span>) -> Export {
-        let mut attributes = vec![
-            Attribute::text("service.name", &self.service),
-            Attribute::text("service.version", VERSION),
-        ];
-        if !self.instance.is_empty() {
-            attributes.push(Attribute::text("service.instance.id", &self.instance));
-        }
-        let scope = Scope {
-            name: "kv".to_string(),
-            version: env!("CARGO_PKG_VERSION").to_string(),
-        };
-        Export {
-            resources: vec![ResourceSpans {
-                resource: Some(Resource { attributes }),
-                scopes: vec![ScopeSpans {
-                    scope: Some(scope),
-                    spans,
-                }],
+fn envelope(flags: &FlagValues, spans: Vec<Span>) -> Export {
+    let instance = &flags.distributed_tracing_instance_id;
+    let mut attributes = vec![
+        Attribute::text("service.name", &flags.distributed_tracing_service_name),
+        Attribute::text("service.version", VERSION),
+    ];
+    if !instance.is_empty() {
+        attributes.push(Attribute::text("service.instance.id", instance));
+    }
+    let scope = Scope {
+        name: "kv".to_string(),
+        version: env!("CARGO_PKG_VERSION").to_string(),
+    };
+    Export {
+        resources: vec![ResourceSpans {
+            resource: Some(Resource { attributes }),
+            scopes: vec![ScopeSpans {
+                scope: Some(scope),
+                spans,
             }],
-        }
+        }],
     }
 }
 

@@ -29,8 +29,8 @@ use tracing::{info, warn};
 use super::body::Body;
 use super::call::VIA_GATEWAY;
 use super::config::Config;
-use super::config::proxy::{Mode, Options};
 use super::discovery;
+use super::flags::FlagValues;
 use super::http::{EXPOSITION, JSON, MAX_FORM_BYTES, answer, empty, error_response};
 use super::tls::Tls;
 
@@ -62,14 +62,14 @@ struct Proxy {
     /// The members' client URLs, which each request tries in order. Replaced when a refresh finds other URLs.
     endpoints: Mutex<Vec<Endpoint>>,
     dialer: Dialer,
-    options: Options,
+    flags: FlagValues,
 }
 
 /// Returns true if this process should run as a proxy: the flags say so, or the data directory belongs to a proxy.
 pub(crate) fn is_wanted(config: &Config) -> Result<bool, Fault> {
     let [proxy, member] = ["proxy", "member"].map(|name| config.data_dir.join(name).is_dir());
     let dir = config.data_dir.display();
-    let asked = config.proxy.mode != Mode::Off;
+    let asked = config.proxy_mode != "off";
     match (proxy, member) {
         (true, true) => Err(Fault::WrongFiles(format!(
             "{dir} has data of both a member and a proxy; use a separate --data-dir for each"
@@ -112,7 +112,7 @@ pub(crate) async fn run(
     let proxy = Arc::new(Proxy {
         endpoints: Mutex::default(),
         dialer: Dialer::new(client_tls),
-        options: config.proxy.clone(),
+        flags: config.flags.clone(),
     });
     let bound = Bound::bind_all(&config.listen_client, config.reuse_port);
     let stop = CancellationToken::new();
@@ -189,7 +189,7 @@ async fn refresh(proxy: &Proxy, dialer: &Dialer, mut peers: Vec<Url>, file: &Pat
         let pause = if proxy.endpoints.lock().is_empty() {
             MIN_REFRESH_INTERVAL
         } else {
-            proxy.options.refresh_interval.max(MIN_REFRESH_INTERVAL)
+            proxy.flags.proxy_refresh_interval.max(MIN_REFRESH_INTERVAL)
         };
         tokio::time::sleep(pause).await;
     }
@@ -233,7 +233,7 @@ impl kv_net::Service for Proxy {
                     json!({ "endpoints": urls }).to_string(),
                 )
             }
-            _ if self.options.mode == Mode::ReadOnly && request.method() != Method::GET => {
+            _ if self.flags.proxy_mode == "readonly" && request.method() != Method::GET => {
                 empty(StatusCode::NOT_IMPLEMENTED)
             }
             _ => self.forward(request, &remote).await,
@@ -273,7 +273,7 @@ impl Proxy {
     fn mark_failed(&self, url: &Url) {
         let mut endpoints = self.endpoints.lock();
         for endpoint in endpoints.iter_mut().filter(|endpoint| endpoint.url == *url) {
-            endpoint.failed_until = Some(Instant::now() + self.options.failure_wait);
+            endpoint.failed_until = Some(Instant::now() + self.flags.proxy_failure_wait);
         }
     }
 
@@ -341,14 +341,14 @@ impl Proxy {
         may_have_arrived: &mut bool,
     ) -> io::Result<Response<Incoming>> {
         let connect = self.dialer.connect(to, false);
-        let stream = tokio::time::timeout(self.options.dial_timeout, connect);
+        let stream = tokio::time::timeout(self.flags.proxy_dial_timeout, connect);
         let stream = stream.await??;
         *may_have_arrived = true;
         let answer = Dialer::send_on(stream, request);
-        if self.options.read_timeout.is_zero() {
+        if self.flags.proxy_read_timeout.is_zero() {
             answer.await
         } else {
-            tokio::time::timeout(self.options.read_timeout, answer).await?
+            tokio::time::timeout(self.flags.proxy_read_timeout, answer).await?
         }
     }
 }
@@ -402,13 +402,12 @@ mod tests {
         Proxy {
             endpoints: Mutex::default(),
             dialer: Dialer::default(),
-            options: Options {
-                mode: Mode::On,
-                is_fallback: false,
-                failure_wait: TIMEOUT,
-                refresh_interval: TIMEOUT,
-                dial_timeout: TIMEOUT,
-                read_timeout: TIMEOUT,
+            flags: FlagValues {
+                proxy_failure_wait: TIMEOUT,
+                proxy_refresh_interval: TIMEOUT,
+                proxy_dial_timeout: TIMEOUT,
+                proxy_read_timeout: TIMEOUT,
+                ..FlagValues::default()
             },
         }
     }

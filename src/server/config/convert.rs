@@ -10,10 +10,8 @@ use kv_raft::InitialCluster;
 use kv_state::machine::command::Quota;
 
 use super::host::PortFlags;
-use super::proxy::Mode;
 use super::source::Source;
-use super::{Config, FlagValues, Retention, bootstrap, gates, proxy};
-use crate::traces;
+use super::{Config, FlagValues, Retention, bootstrap, gates};
 
 /// Valid values of `--bcrypt-cost`. Any other value is replaced by the default.
 pub(crate) const BCRYPT_COSTS: RangeInclusive<u32> = 4..=31;
@@ -50,7 +48,6 @@ pub(crate) fn convert(typed: &FlagValues) -> Result<Config, String> {
         client_tls: PortFlags::client(typed).into_tls(),
         peer_tls: PortFlags::peer(typed).into_tls(),
         tls_policy,
-        proxy: proxy(typed),
         priorities: typed.priority.parse()?,
     })
 }
@@ -109,23 +106,8 @@ pub(super) fn discovery(typed: &FlagValues) -> Option<Source> {
     }
 }
 
-fn proxy(typed: &FlagValues) -> proxy::Options {
-    proxy::Options {
-        mode: match typed.proxy_mode.as_str() {
-            "off" => Mode::Off,
-            "readonly" => Mode::ReadOnly,
-            _ => Mode::On,
-        },
-        is_fallback: typed.discovery_fallback == "proxy",
-        failure_wait: typed.proxy_failure_wait,
-        refresh_interval: typed.proxy_refresh_interval,
-        dial_timeout: typed.proxy_dial_timeout,
-        read_timeout: typed.proxy_read_timeout,
-    }
-}
-
-/// Returns the tracing settings. The sampling rate is validated only if tracing is enabled.
-fn traces(typed: &FlagValues) -> Result<Option<traces::Settings>, String> {
+/// Returns the sampling rate. It is validated only if tracing is enabled.
+fn traces(typed: &FlagValues) -> Result<Option<u32>, String> {
     if !typed.enable_distributed_tracing {
         return Ok(None);
     }
@@ -135,15 +117,9 @@ fn traces(typed: &FlagValues) -> Result<Option<traces::Settings>, String> {
             "distributed tracing configurition is not valid: ({reason})"
         ))
     };
-    let rate = match typed.distributed_tracing_sampling_rate {
-        ..0 => return refuse("tracing sampling rate must be positive"),
-        rate @ 0..=1_000_000 => rate as u32,
-        _ => return refuse("tracing sampling rate must be less than 1000000"),
-    };
-    Ok(Some(traces::Settings {
-        address: typed.distributed_tracing_address.clone(),
-        service: typed.distributed_tracing_service_name.clone(),
-        instance: typed.distributed_tracing_instance_id.clone(),
-        rate,
-    }))
+    match typed.distributed_tracing_sampling_rate {
+        ..0 => refuse("tracing sampling rate must be positive"),
+        rate @ 0..=1_000_000 => Ok(Some(rate as u32)),
+        _ => refuse("tracing sampling rate must be less than 1000000"),
+    }
 }

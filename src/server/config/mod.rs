@@ -15,13 +15,11 @@
 //! | `defaults` | defaults that depend on other flags |
 //! | `host` | the URLs and TLS options that follow from `--host` and `--cluster-key-file` |
 //! | `check` | invalid combinations, and warnings |
-//! | `convert` | conversion of each value; `auth_token`, `gates` and `retention` have their own rules |
+//! | `convert` | conversion of each value; `gates` and `retention` have their own rules |
 //! | `bootstrap` | the members in `--initial-cluster` |
 //! | [`source`] | discovery of the initial members |
-//! | [`proxy`] | options of the v2 proxy mode |
 //! | `logging` | logging flags, which are read first |
 
-mod auth_token;
 mod bootstrap;
 mod check;
 pub mod config_file;
@@ -30,7 +28,6 @@ mod defaults;
 mod gates;
 mod host;
 mod logging;
-pub(crate) mod proxy;
 mod retention;
 pub(crate) mod source;
 
@@ -45,7 +42,6 @@ use kv_raft::InitialCluster;
 use kv_runtime::threads;
 use kv_state::machine::command::Quota;
 
-pub(crate) use self::auth_token::{AuthToken, JwtOptions};
 pub(crate) use self::bootstrap::resolved;
 pub(crate) use self::check::{default_warnings, warnings};
 pub(crate) use self::defaults::{derive_defaults, use_default_host};
@@ -55,7 +51,6 @@ pub(crate) use self::retention::Retention;
 use self::source::Source;
 use super::flags::FlagValues;
 use super::priority::Priorities;
-use super::traces;
 
 /// The number of bytes by which a gRPC message may exceed `--max-request-bytes`.
 const GRPC_OVERHEAD: usize = 512 << 10;
@@ -81,15 +76,13 @@ pub struct Config {
     pub(crate) retention: Retention,
     pub(crate) compact_hash_check: Duration,
     pub(crate) gates: Gates,
-    /// The settings for distributed tracing. `None` if it is disabled.
-    pub(crate) traces: Option<traces::Settings>,
+    /// The sampling rate of distributed tracing, per million. `None` if it is disabled.
+    pub(crate) traces: Option<u32>,
     pub(crate) extensive_metrics: bool,
     pub(crate) client_tls: tls::Options,
     pub(crate) peer_tls: tls::Options,
     /// The allowed TLS versions and cipher suites.
     pub(crate) tls_policy: tls::Policy,
-    /// Options for running as a v2 proxy instead of a member.
-    pub(crate) proxy: proxy::Options,
     pub(crate) priorities: Priorities,
 }
 

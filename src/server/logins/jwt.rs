@@ -11,6 +11,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use kv_api::error::{Error, Unlisted};
+use kv_base::text::go;
 use kv_net::flow::{Account, convert};
 use kv_state::auth::{Identity, Who};
 use parking_lot::Mutex;
@@ -20,7 +21,8 @@ use serde_json::json;
 use zeroize::ZeroizeOnDrop;
 
 use super::signing::Keys;
-use crate::config::JwtOptions;
+
+const DEFAULT_TTL: Duration = Duration::from_secs(300);
 
 /// Maximum number of cached tokens. The limit on request headers bounds the size of each token.
 const MAX_CACHED: usize = 4096;
@@ -84,17 +86,21 @@ fn decode<T: DeserializeOwned>(part: &str) -> Option<T> {
 
 impl Jwt {
     /// Reads the key files.
-    pub(crate) fn open(options: JwtOptions) -> Result<Jwt, String> {
-        let read = |name: &str, path: &str| match path {
+    pub(crate) fn open(options: &HashMap<&str, &str>) -> Result<Jwt, String> {
+        let option = |name: &str| options.get(name).copied().unwrap_or_default();
+        let read = |name: &str| match option(name) {
             "" => Ok(Vec::new()),
-            _ => fs::read(path).map_err(|error| format!("{name} {path}: {error}")),
+            path => fs::read(path).map_err(|error| format!("{name} {path}: {error}")),
         };
         let files = Files {
-            private: read("priv-key", &options.private_key)?,
-            public: read("pub-key", &options.public_key)?,
+            private: read("priv-key")?,
+            public: read("pub-key")?,
         };
-        let ttl = options.ttl?;
-        Jwt::new(&options.sign_method, &files.private, &files.public, ttl)
+        let ttl = match option("ttl") {
+            "" => DEFAULT_TTL,
+            ttl => go::parse_duration(ttl)?,
+        };
+        Jwt::new(option("sign-method"), &files.private, &files.public, ttl)
     }
 
     fn new(method: &str, private: &[u8], public: &[u8], ttl: Duration) -> Result<Jwt, String> {

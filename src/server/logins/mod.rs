@@ -4,13 +4,14 @@ mod jwt;
 pub(crate) mod passwords;
 mod signing;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use kv_state::auth::tokens;
 
 use self::jwt::Jwt;
 use self::passwords::{Passwords, random};
-use super::config::{AuthToken, Config};
+use super::config::Config;
 
 /// The kind of tokens that this member issues and accepts.
 pub(super) enum Tokens {
@@ -18,6 +19,28 @@ pub(super) enum Tokens {
     Off,
     Simple,
     Signed(Arc<Jwt>),
+}
+
+impl Tokens {
+    /// Parses `--auth-token`: the type of the tokens, followed by options in the form `,name=value`.
+    fn open(text: &str) -> Result<Tokens, String> {
+        const BAD_OPTIONS: &str = "auth: invalid auth options";
+        let mut words = text.split(',');
+        let kind = words.next().unwrap_or_default();
+        let mut options = HashMap::new();
+        for word in words {
+            let (name, value) = word.split_once('=').ok_or(BAD_OPTIONS)?;
+            if value.contains('=') || options.insert(name, value).is_some() {
+                return Err(BAD_OPTIONS.into());
+            }
+        }
+        match kind {
+            "" => Ok(Tokens::Off),
+            "simple" => Ok(Tokens::Simple),
+            "jwt" => Ok(Tokens::Signed(Arc::new(Jwt::open(&options)?))),
+            _ => Err(BAD_OPTIONS.into()),
+        }
+    }
 }
 
 /// The authentication settings and caches of a member.
@@ -29,13 +52,8 @@ pub(crate) struct Logins {
 impl Logins {
     /// Reads the key files of `--auth-token`. Fails if the flag is invalid.
     pub(crate) fn open(config: &Config) -> Result<Logins, String> {
-        let tokens = match AuthToken::parse(&config.auth_token)? {
-            AuthToken::Off => Tokens::Off,
-            AuthToken::Simple => Tokens::Simple,
-            AuthToken::Jwt(options) => Tokens::Signed(Arc::new(Jwt::open(options)?)),
-        };
         Ok(Logins {
-            tokens,
+            tokens: Tokens::open(&config.auth_token)?,
             passwords: Passwords::new(config.bcrypt_cost),
         })
     }

@@ -301,7 +301,7 @@ async fn identify(
     let blank = kv_raft::is_blank(&RealDisk, &config.data_dir, config.wal_dir.as_deref())?;
     let found = if blank {
         match discovery::complete(config, true).await {
-            Err(Refusal::Full(members)) if config.proxy.is_fallback => {
+            Err(Refusal::Full(members)) if config.discovery_fallback == "proxy" => {
                 return Err(NotStarted::Full(members));
             }
             found => found.map_err(Refusal::into_fault)?,

@@ -61,8 +61,8 @@ impl Running {
         let [clients, background, peers] = [Group::Clients, Group::Background, Group::Peers]
             .map(|group| node.supervisor().group(group));
         let mut traces = None;
-        if let Some(settings) = config.traces.clone() {
-            let (tracer, export) = Traces::new(settings, background.stop.clone());
+        if let Some(rate) = config.traces {
+            let (tracer, export) = Traces::new(config.flags.clone(), rate, background.stop.clone());
             background.spawn_graceful("traces", export);
             traces = Some(tracer);
         }
