@@ -230,7 +230,7 @@ fn read_members(page: &Page) -> Option<MemberList> {
         .split(',')
         .flat_map(|id| u64::from_str_radix(id, 16));
     let list = MemberList {
-        cluster_id: peer_dialer::cluster_id(page)?,
+        cluster_id: peer_dialer::read_id(&page.headers, peer_dialer::CLUSTER_ID)?,
         rows: serde_json::from_slice(&page.body).ok()?,
         removed: removed.collect(),
     };

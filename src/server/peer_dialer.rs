@@ -45,9 +45,9 @@ pub(crate) const ANY_MEMBER: u64 = 0;
 /// The error text for a peer from another cluster.
 pub(crate) const OTHER_CLUSTER: &str = "cluster ID mismatch";
 
-/// Returns the cluster ID in the headers of a peer's response.
-pub(crate) fn cluster_id(page: &Page) -> Option<u64> {
-    read_id(&page.headers, CLUSTER_ID)
+pub(crate) fn write_id(headers: &mut HeaderMap, name: HeaderName, id: u64) {
+    let id = HeaderValue::try_from(format!("{id:x}"));
+    headers.insert(name, id.expect("hex digits make a header value"));
 }
 
 pub(crate) fn read_id(headers: &HeaderMap, name: HeaderName) -> Option<u64> {
@@ -121,14 +121,9 @@ async fn upgrade(
     headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(header::UPGRADE, PROTOCOL);
     headers.extend(own_urls.map(|urls| (PEER_URLS, urls)));
-    for (name, id) in [
-        (CLUSTER_ID, from.cluster_id),
-        (FROM, from.member_id),
-        (TO, to),
-    ] {
-        let id = HeaderValue::try_from(format!("{id:x}"));
-        headers.insert(name, id.expect("hex digits make a header value"));
-    }
+    write_id(headers, CLUSTER_ID, from.cluster_id);
+    write_id(headers, FROM, from.member_id);
+    write_id(headers, TO, to);
     let response = dialer.send(&target, request).await?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         let page = Page::read(response).await?;

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use kv_base::metrics;
 use kv_net::tls::{Acceptor, Endpoint, Options, make_certificate};
-use kv_net::{Dialer, Url};
+use kv_net::{Dialer, Settings, Url};
 use kv_runtime::blocking::blocking;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -60,6 +60,22 @@ impl Tls {
             peer: accept(&peer, Endpoint::Peer, peer.is_used)?,
             dialer,
         })
+    }
+
+    pub(crate) fn peer_listener(&self, config: &Config) -> Settings {
+        Settings {
+            tls: self.peer.clone(),
+            is_essential: true,
+            ..config.listener(true, false)
+        }
+    }
+
+    pub(crate) fn metrics_listener(&self, config: &Config) -> Settings {
+        Settings {
+            tls: self.metrics.clone(),
+            is_essential: true,
+            ..config.listener(true, true)
+        }
     }
 
     /// Returns the expiry time of each certificate in use, by file path.

@@ -3,14 +3,14 @@
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
 
-use http::{HeaderValue, Response, StatusCode};
+use http::{Response, StatusCode};
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::AlarmType;
 use kv_base::metrics;
 use kv_raft::Stall;
 use tracing::{debug, warn};
 
-use super::{NOSNIFF, TEXT, answer, not_found, parameters};
+use super::{TEXT, answer, not_found, parameters};
 use crate::body::Body;
 use crate::member::Member;
 
@@ -53,15 +53,8 @@ pub(crate) async fn run(member: Option<&Member>, root: Root<'_>, query: &str) ->
     if let Some(unknown) = unknown(&excluded, root.checks) {
         debug!(checks = unknown, "some health checks cannot be excluded");
     }
-    let chosen: Vec<&'static str> = match root.only {
-        None => root.checks.to_vec(),
-        Some(only) => root
-            .checks
-            .iter()
-            .copied()
-            .filter(|name| *name == only)
-            .collect(),
-    };
+    let mut chosen = root.checks.to_vec();
+    chosen.retain(|name| root.only.is_none_or(|only| only == *name));
     if chosen.is_empty() {
         return not_found();
     }
@@ -86,15 +79,9 @@ pub(crate) async fn run(member: Option<&Member>, root: Root<'_>, query: &str) ->
         return super::error(StatusCode::SERVICE_UNAVAILABLE, &lines);
     }
     let verbose = parameters(query, "verbose").next().is_some();
-    let text = if verbose {
-        lines + "ok\n"
-    } else {
-        "ok\n".to_string()
-    };
-    let mut response = answer(StatusCode::OK, TEXT, text);
-    let nosniff = HeaderValue::from_static("nosniff");
-    response.headers_mut().insert(NOSNIFF, nosniff);
-    response
+    let lines = if verbose { lines } else { String::new() };
+    // A success has the same headers as an error.
+    super::error(StatusCode::OK, &(lines + "ok"))
 }
 
 /// Lists the excluded names that are not checks, for one log line. A URL can have thousands, so most are omitted.

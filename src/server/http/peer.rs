@@ -28,7 +28,9 @@ use crate::audit::Entry;
 use crate::body::Body;
 use crate::call::Credentials;
 use crate::member::{Admin, Member};
-use crate::peer_dialer::{ANY_MEMBER, CLUSTER_ID, FROM, OTHER_CLUSTER, PROTOCOL, TO, read_id};
+use crate::peer_dialer::{
+    ANY_MEMBER, CLUSTER_ID, FROM, OTHER_CLUSTER, PROTOCOL, TO, read_id, write_id,
+};
 use crate::{member_list, peer_dialer};
 
 /// Maximum size in bytes of a request body on the peer port. These requests contain only one number, so they are far
@@ -101,10 +103,7 @@ async fn route(
 }
 
 fn with_cluster(own: Identity, mut response: Response<Body>) -> Response<Body> {
-    let id = format!("{:x}", own.cluster_id);
-    if let Ok(id) = HeaderValue::from_str(&id) {
-        response.headers_mut().insert(CLUSTER_ID, id);
-    }
+    write_id(response.headers_mut(), CLUSTER_ID, own.cluster_id);
     response
 }
 
@@ -116,14 +115,10 @@ fn members(member: &Member) -> Response<Body> {
     let mut response = answer(StatusCode::OK, JSON, text);
     let cluster = member.admin.cluster();
     let removed = Vec::from_iter(cluster.removed().map(|id| format!("{id:x}"))).join(",");
-    let incarnation = format!("{:x}", cluster.incarnation());
-    for (name, text) in [
-        (peer_dialer::REMOVED, removed),
-        (peer_dialer::INCARNATION, incarnation),
-    ] {
-        let value = HeaderValue::try_from(text).expect("hex digits and commas");
-        response.headers_mut().insert(name, value);
-    }
+    let removed = HeaderValue::try_from(removed).expect("hex digits and commas");
+    let headers = response.headers_mut();
+    headers.insert(peer_dialer::REMOVED, removed);
+    write_id(headers, peer_dialer::INCARNATION, cluster.incarnation());
     with_cluster(member.identity(), response)
 }
 

@@ -21,7 +21,7 @@ use kv_base::Fault;
 use kv_base::release::VERSION;
 use kv_net::dns::resolve;
 use kv_net::flow::BUDGET;
-use kv_net::{Bound, Settings, Url};
+use kv_net::{Bound, Url};
 use kv_raft::admission::{self, Admission, Mode};
 use kv_raft::{Fatal, Node};
 use kv_runtime::blocking::blocking;
@@ -198,12 +198,7 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted>
     let sockets = Sockets::bind(config).map_err(Fault::NoResource)?;
     // Answer health probes from here on, so that a process manager such as Kubernetes does not kill the process during
     // a long startup.
-    let settings = Settings {
-        tls: tls.metrics.clone(),
-        is_essential: true,
-        ..config.listener(true, true)
-    };
-    let listener = StartupListener::for_probes(&sockets.metrics, &settings);
+    let listener = StartupListener::for_probes(&sockets.metrics, &tls.metrics_listener(config));
     let listener = listener.map_err(Fault::no_resource)?;
     import::run(config).await?;
     let options = identify(config, &tls, &sockets.peer).await?;

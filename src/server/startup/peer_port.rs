@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::{BoxFuture, join_all};
 use kv_base::Fault;
 use kv_net::dns::resolve;
-use kv_net::{Bound, Settings, Url};
+use kv_net::{Bound, Url};
 use kv_raft::Node;
 use kv_raft::admission::{KnownMember, Newcomer, PeerPort, Reply};
 use kv_runtime::blocking::blocking;
@@ -118,11 +118,7 @@ impl PeerPort for Network<'_> {
     }
 
     fn listen(&self, newcomer: Option<Arc<Newcomer>>) -> Result<Box<dyn Send>, String> {
-        let settings = Settings {
-            tls: self.tls.peer.clone(),
-            is_essential: true,
-            ..self.config.listener(true, false)
-        };
+        let settings = self.tls.peer_listener(self.config);
         let listener = StartupListener::for_peers(newcomer, &self.callers, self.sockets, &settings);
         Ok(Box::new(listener.map_err(|error| error.to_string())?))
     }

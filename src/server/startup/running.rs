@@ -115,11 +115,7 @@ impl Running {
             let serve = kv_net::serve(
                 bound,
                 service.clone(),
-                Settings {
-                    tls: self.member.tls.peer.clone(),
-                    is_essential: true,
-                    ..self.member.config.listener(true, false)
-                },
+                self.member.tls.peer_listener(&self.member.config),
                 self.peers.stop.clone(),
             );
             let thread = &self.node.threads().consensus;
@@ -135,11 +131,7 @@ impl Running {
             let serve = kv_net::serve(
                 bound,
                 service.clone(),
-                Settings {
-                    tls: self.member.tls.metrics.clone(),
-                    is_essential: true,
-                    ..self.member.config.listener(true, true)
-                },
+                self.member.tls.metrics_listener(&self.member.config),
                 self.member.stop.clone(),
             );
             let thread = &self.node.threads().monitor;
@@ -202,17 +194,13 @@ impl Running {
         let threads = self.node.threads();
         let pool = kv_net::Pool::new(&threads.connections);
         let split = !client_http.is_empty();
+        let traffic = if split { "grpc" } else { "grpc+http" };
         let listeners = [
-            (client, router(true, !split), "grpc+http", !split, true),
-            (client_http, router(false, true), "http", true, true),
+            (client, router(true, !split), traffic),
+            (client_http, router(false, true), "http"),
         ];
-        for (bound, router, traffic, http1, http2) in listeners {
+        for (bound, router, traffic) in listeners {
             for bound in bound {
-                let traffic = if split && traffic == "grpc+http" {
-                    "grpc"
-                } else {
-                    traffic
-                };
                 info!("ready to serve client requests");
                 if bound.is_plain {
                     info!(
@@ -233,7 +221,7 @@ impl Running {
                     router.clone(),
                     Settings {
                         tls: self.member.tls.client.clone(),
-                        ..self.member.config.listener(http1, http2)
+                        ..self.member.config.listener(router.http.is_some(), true)
                     },
                     self.member.stop.clone(),
                 );
@@ -253,16 +241,16 @@ impl Running {
     pub(crate) async fn stop(self) {
         let (config, node) = (&self.member.config, &self.node);
         let urls = |urls: &[Url]| raw(urls.iter().map(Url::to_string).collect::<Vec<_>>());
-        let dir = config.data_dir.display().to_string();
-        let peer_urls = urls(&config.advertise_peer);
-        let client_urls = urls(&config.advertise_client);
-        info!(
-            name = config.name,
-            "data-dir" = dir,
-            "advertise-peer-urls" = ?peer_urls,
-            "advertise-client-urls" = ?client_urls,
-            "closing etcd server"
-        );
+        let log = |message: &str| {
+            info!(
+                name = config.name,
+                "data-dir" = config.data_dir.display().to_string(),
+                "advertise-peer-urls" = ?urls(&config.advertise_peer),
+                "advertise-client-urls" = ?urls(&config.advertise_client),
+                "{message}"
+            );
+        };
+        log("closing etcd server");
         self.transfer_leadership().await;
         self.clients.shut_down(config.request_timeout()).await;
         finish(&self.member.streams, TASK_DRAIN).await;
@@ -276,13 +264,7 @@ impl Running {
         for address in &self.peer_addresses {
             info!(address, "stopped serving peer traffic");
         }
-        info!(
-            name = config.name,
-            "data-dir" = dir,
-            "advertise-peer-urls" = ?peer_urls,
-            "advertise-client-urls" = ?client_urls,
-            "closed etcd server"
-        );
+        log("closed etcd server");
     }
 
     /// Transfers leadership to the best successor, so that clients need not wait for an election.

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use http::HeaderValue;
 use kv_api::error::Error;
 use kv_api::etcdserverpb::AlarmType;
 use kv_base::{Fault, text};
@@ -21,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::member::Member;
-use crate::peer_dialer::CLUSTER_ID;
+use crate::peer_dialer::{CLUSTER_ID, write_id};
 
 /// Another member's response to a hash request.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
@@ -73,9 +72,8 @@ async fn fetch_hash(member: &Member, url: &str, revision: i64) -> io::Result<Pee
     let target = Url::parse(url).map_err(io::Error::other)?.target();
     let body = Bytes::from(json!({ "revision": revision }).to_string());
     let mut request = Dialer::request(&target, "/members/hashkv", body)?;
-    let id = HeaderValue::try_from(format!("{:x}", member.identity().cluster_id));
-    let id = id.expect("hex digits make a header value");
-    request.headers_mut().insert(CLUSTER_ID, id);
+    let cluster_id = member.identity().cluster_id;
+    write_id(request.headers_mut(), CLUSTER_ID, cluster_id);
     let page = member
         .tls
         .dialer

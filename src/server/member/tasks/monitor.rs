@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_api::error::Error;
 use kv_api::kvpb::{Attributes, ClusterMemberAttrSetRequest};
 use kv_base::release::VERSION;
 use kv_base::{Uptime, metrics, text};
@@ -17,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::version;
-use crate::config::Config;
 use crate::hub::KEPT_TIME;
 use crate::member::Member;
 
@@ -36,13 +34,21 @@ pub(crate) async fn publish(member: &Member) {
     }
     let identity = member.identity();
     let timeout = member.config.request_timeout();
-    let urls: Vec<String> = client_urls(&member.config);
+    let urls = member.config.advertise_client.iter();
+    let urls = Vec::from_iter(urls.map(ToString::to_string));
     let described = format!(
         "{{Name:{} ClientURLs:[{}]}}",
         member.config.name,
         urls.join(" ")
     );
-    while let Err(error) = announce(member, &urls).await {
+    let command = Command::ClusterMemberAttrSet(ClusterMemberAttrSetRequest {
+        member_id: identity.member_id,
+        member_attributes: Some(Attributes {
+            name: member.config.name.clone(),
+            client_urls: urls,
+        }),
+    });
+    while let Err(error) = member.propose(command.clone()).await {
         warn!(
             "local-member-id" = format!("{:x}", identity.member_id),
             "local-member-attributes" = described,
@@ -59,28 +65,6 @@ pub(crate) async fn publish(member: &Member) {
         "publish-timeout" = %text::format_duration(timeout),
         "published local member to cluster through raft"
     );
-}
-
-fn client_urls(config: &Config) -> Vec<String> {
-    config
-        .advertise_client
-        .iter()
-        .map(|url| url.to_string())
-        .collect()
-}
-
-async fn announce(member: &Member, urls: &[String]) -> Result<(), Error> {
-    let request = ClusterMemberAttrSetRequest {
-        member_id: member.identity().member_id,
-        member_attributes: Some(Attributes {
-            name: member.config.name.clone(),
-            client_urls: urls.to_vec(),
-        }),
-    };
-    member
-        .propose(Command::ClusterMemberAttrSet(request))
-        .await
-        .map(|_| ())
 }
 
 /// Sets the gauges that do not change while the member runs.
