@@ -7,7 +7,7 @@
 //!
 //! | step | where |
 //! |---|---|
-//! | command line and configuration | [`flags`], [`config`] |
+//! | command line and configuration | [`flags`], `config` |
 //! | sockets, membership, the Raft node, shutdown | `startup`, [`discovery`] |
 //! | services for clients and peers | `grpc`, `http`, the watch `hub` |
 //! | requests to other members | `peer_dialer`, `member_list` |
@@ -22,7 +22,7 @@
 
 mod audit;
 mod call;
-pub mod config;
+mod config;
 pub mod discovery;
 pub mod flags;
 mod grpc;
@@ -53,6 +53,7 @@ use kv_runtime::threads::Threads;
 use kv_runtime::{task, telemetry, threads};
 use tracing::{error, warn};
 
+pub use self::config::{Config, config_file};
 use self::flags::Refusal;
 use self::member::tasks;
 use crate::startup::configure::{ConfigError, Configured, configure, log_command_line};

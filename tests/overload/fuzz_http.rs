@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use fastrand::Rng;
-use kv_server::config::{Config, config_file};
+use kv_server::{Config, config_file};
 
 use crate::harness::container::Container;
 use crate::harness::{Server, TempDir, inject_delay, scaled, test_seed};

@@ -310,7 +310,7 @@ fn data_dir(host: Host) -> PathBuf {
     PathBuf::from(format!("/m{host}"))
 }
 
-fn settings(host: Host, initial: &Initial) -> (kv_server::config::Config, kv_raft::Options) {
+fn settings(host: Host, initial: &Initial) -> (kv_server::Config, kv_raft::Options) {
     let words = [
         "--name",
         &initial.name,

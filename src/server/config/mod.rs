@@ -148,7 +148,7 @@ impl Config {
 }
 
 #[cfg(test)]
-pub mod tests {
+pub(crate) mod tests {
     use super::super::flags;
     use super::*;
 

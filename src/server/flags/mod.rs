@@ -1,7 +1,7 @@
 //! etcd's server flags: one table, parsed with the syntax of Go's `flag` package.
 //!
 //! Each value is type-checked when it is read, whether from the command line, an `ETCD_` variable or a configuration
-//! file. [`super::config`] interprets the values and validates their combinations.
+//! file. [`crate::Config`] interprets the values and validates their combinations.
 //!
 //! | | |
 //! |---|---|
