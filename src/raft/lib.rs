@@ -8,7 +8,7 @@
 //! | [`node`] | [`Node`], its handles [`Store`] and [`Directory`] for services, and the background tasks of a member |
 //! | [`propose`] | batches proposals into log entries, or forwards them to the leader |
 //! | [`log`] | openraft's entries on the write-ahead log |
-//! | [`state`] | applies committed entries; sends, receives and installs snapshots |
+//! | [`apply`] | applies committed entries; sends, receives and installs snapshots |
 //! | [`tail`] | follows the applied changes, for watchers |
 //! | [`peers`] | connections to the other members, and what is known about them |
 //! | [`role`] | the leader, as this member knows it |
@@ -20,6 +20,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod admission;
+mod apply;
 mod config;
 mod fatal;
 mod identity;
@@ -31,13 +32,14 @@ mod propose;
 pub mod repair;
 mod role;
 mod start;
-mod state;
 mod tail;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;
 
+pub use apply::hashes::diverged_members;
+pub use apply::recent_changes::Change;
 pub use config::Timing;
 pub use fatal::Fatal;
 pub use identity::Identity;
@@ -51,6 +53,4 @@ pub use start::initial::{Initial, InitialCluster, InitialState};
 pub use start::pair::check_pair;
 pub use start::restore::Restore;
 pub use start::stopped::{Stopped, apply_entry, depends_on_keys};
-pub use state::hashes::diverged_members;
-pub use state::recent_changes::Change;
 pub use tail::{Slice, Tail};

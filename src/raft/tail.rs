@@ -11,8 +11,8 @@ use kv_base::Fault;
 use kv_runtime::blocking::blocking;
 use kv_state::mvcc::Event;
 
-use super::state::State;
-use super::state::recent_changes::{Behind, Change};
+use super::apply::State;
+use super::apply::recent_changes::{Behind, Change};
 
 pub struct Tail {
     state: Arc<State>,

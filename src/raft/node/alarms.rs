@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tracing::warn;
 
 use super::Node;
-use crate::state::apply::Answer;
+use crate::apply::applier::Answer;
 
 impl Node {
     /// Raises an alarm for a member. Member ID 0 stands for the whole cluster.

@@ -10,6 +10,9 @@ use openraft::storage::RaftLogStorage;
 use openraft::{Config, LogIdOptionExt, Raft};
 use tokio::sync::mpsc;
 
+use crate::apply::applier::{Adapter, Answer, Applier};
+use crate::apply::install::Installer;
+use crate::apply::snapshot;
 use crate::log::LogStore;
 use crate::log::entry::{Runtime, Types};
 use crate::log::retention::Retention;
@@ -17,9 +20,6 @@ use crate::options::{Environment, Options};
 use crate::peers::link::Links;
 use crate::peers::network::Network;
 use crate::start::open::Opened;
-use crate::state::apply::{Adapter, Answer, Applier};
-use crate::state::install::Installer;
-use crate::state::snapshot;
 
 pub(crate) struct Components {
     pub(crate) applier: Arc<Applier>,

@@ -58,6 +58,12 @@ pub use self::stalls::Stall;
 pub use self::store::Store;
 pub use self::view::Status;
 pub use self::watches::Arrival;
+use super::apply::State;
+use super::apply::applier::Adapter;
+use super::apply::checkpoint::{CheckpointConfig, Checkpointer};
+use super::apply::install::Installer;
+#[cfg(test)]
+use super::apply::recent_changes::RecentChanges;
 use super::config;
 use super::config::Timing;
 use super::fatal::Fatal;
@@ -72,12 +78,6 @@ use super::propose::{Forwarded, MAX_FORWARDED, Pending, Proposer};
 use super::role::Role;
 use super::start::initial::Plan;
 use super::start::open::Opened;
-use super::state::State;
-use super::state::apply::Adapter;
-use super::state::checkpoint::{CheckpointConfig, Checkpointer};
-use super::state::install::Installer;
-#[cfg(test)]
-use super::state::recent_changes::RecentChanges;
 
 /// A running member. Cloning shares it.
 #[derive(Clone)]

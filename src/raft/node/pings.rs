@@ -15,9 +15,9 @@ use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 use super::Node;
+use crate::apply::hashes;
 use crate::peers::link::{Answer, Ask, LinkError};
 use crate::peers::wire::Lane;
-use crate::state::hashes;
 
 /// The ping interval. It is shorter while there is no leader, because each interval then delays the election.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -25,10 +25,10 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 
 use super::Node;
+use crate::apply::Applied;
 use crate::peers::link::{Answer, Ask};
 use crate::peers::wire::Lane;
 use crate::role::Route;
-use crate::state::Applied;
 
 /// Capacity of the queue of reads; further callers wait. A large queue is cheap: each read takes a few bytes, and all
 /// share one round.

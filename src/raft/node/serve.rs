@@ -28,6 +28,8 @@ use tokio::sync::{Semaphore, oneshot};
 use tracing::warn;
 
 use super::Node;
+use crate::apply::snapshot;
+use crate::apply::snapshot::Content;
 use crate::log::entry;
 use crate::log::entry::Snapshot;
 use crate::peers::introduction::{Receiver, Rejection};
@@ -36,8 +38,6 @@ use crate::peers::message;
 use crate::peers::sender::CHUNK_TIMEOUT;
 use crate::peers::wire::{Frames, Wire, send, write_frame};
 use crate::propose;
-use crate::state::snapshot;
-use crate::state::snapshot::Content;
 
 /// The maximum number of requests in progress on one connection. At this limit, no further requests are read. The limit
 /// exceeds the 512 appends that a leader pipelines, so that appends never wait.

@@ -19,6 +19,9 @@ use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Semaphore, watch};
 
 use super::Node;
+use crate::apply::applier::Adapter;
+use crate::apply::install::Installer;
+use crate::apply::{Applied, State};
 use crate::config::Timing;
 use crate::identity::Identity;
 use crate::log::entry::{Types, Vote};
@@ -27,9 +30,6 @@ use crate::options::Rules;
 use crate::peers::Peers;
 use crate::peers::link::Links;
 use crate::role::Leadership;
-use crate::state::apply::Adapter;
-use crate::state::install::Installer;
-use crate::state::{Applied, State};
 use crate::tail::Tail;
 
 /// The Raft status of a member.

@@ -24,11 +24,11 @@ use super::link::{Answer, Ask, Link, LinkError, Links};
 use super::message;
 use super::sender::Sender;
 use super::wire::Lane;
+use crate::apply::State;
+use crate::apply::snapshot::Content;
 use crate::log::entry::{Peer, Snapshot, Types, Vote};
 use crate::log::retention::Retention;
 use crate::log::{Log, decoded_bytes};
-use crate::state::State;
-use crate::state::snapshot::Content;
 
 /// Limits on the number and the bytes of unanswered appends to one follower. They are high enough to keep the
 /// connection busy during a round trip, and low enough that all appends are sent within an election timeout.

@@ -16,11 +16,11 @@ use kv_state::machine::snapshot::Export;
 use tracing::{info, warn};
 
 use super::link::{Answer, Ask, Link, LinkError};
+use crate::apply::State;
+use crate::apply::snapshot::ActiveTransfer;
 use crate::log::entry;
 use crate::log::entry::{SnapshotMeta, Vote};
 use crate::log::retention::Retention;
-use crate::state::State;
-use crate::state::snapshot::ActiveTransfer;
 
 /// The most bytes that wait for their response. That gives 330 MB/s at a round trip of 50 ms.
 const BYTES_IN_FLIGHT: usize = 16 << 20;

@@ -39,12 +39,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::window::{Sent, Window};
+use crate::apply::applier::Adapter;
 use crate::log::entry::{Batch, Types};
 use crate::log::{Log, entry};
 use crate::peers::link::{Answer, Ask, Links};
 use crate::peers::wire::Lane;
 use crate::role::{Role, Route};
-use crate::state::apply::Adapter;
 
 /// How long proposing pauses after the leader has rejected an entry, or while the log's disk is behind. A leader change
 /// ends the pause early. The first pauses after it are shorter, because a new leader is ready within milliseconds.

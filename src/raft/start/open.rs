@@ -17,12 +17,12 @@ use super::data_dir::DataDir;
 use super::initial::{InitialState, Plan};
 use super::{data_dir, pair};
 use crate::admission::Newcomer;
+use crate::apply::State;
+use crate::apply::checkpoint::CheckpointConfig;
 use crate::identity::Identity;
 use crate::log::{Log, entry};
 use crate::options::{Environment, Options};
 use crate::peers::wire::Connect;
-use crate::state::State;
-use crate::state::checkpoint::CheckpointConfig;
 
 /// The storage of a member, opened and checked.
 pub(crate) struct Opened {

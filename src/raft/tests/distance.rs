@@ -5,9 +5,9 @@ use kv_runtime::clock::Clock;
 use tokio::time::Instant;
 
 use super::*;
+use crate::apply;
 use crate::log::retention::Retention;
 use crate::peers::sender::Sender;
-use crate::state;
 
 const ROUND_TRIP: Duration = Duration::from_millis(50);
 
@@ -105,7 +105,7 @@ async fn snapshot_takes_few_round_trips() {
             follower.identity().member_id,
             Arc::new(Retention::default()),
         );
-        let meta = state::snapshot::meta(&leader.machine()).expect("a state");
+        let meta = apply::snapshot::meta(&leader.machine()).expect("a state");
         let sender = Sender::new(leader.state(), &retention, leader.vote(), &meta, to);
         let link = leader.links().separate(to, Lane::Snapshot);
         let trips = round_trips(async { sender.send(&link).await.expect("it is sent") }).await;

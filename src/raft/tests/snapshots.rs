@@ -12,15 +12,15 @@ use tonic::{Code, Status};
 use super::restore::export;
 use super::space::{LOW, large_disk, leave_free};
 use super::*;
+use crate::apply;
+use crate::apply::applier::Adapter;
+use crate::apply::snapshot::Content;
 use crate::log::retention::Retention;
 use crate::peers::link::{Answer, Ask, Link, Links};
 use crate::peers::network::Network;
 use crate::peers::sender::{CHUNK_TIMEOUT, Sender};
 use crate::peers::wire;
 use crate::peers::wire::Frames;
-use crate::state;
-use crate::state::apply::Adapter;
-use crate::state::snapshot::Content;
 
 /// Enough keys for a snapshot and a range to take several steps.
 const KEYS: usize = 1100;
@@ -275,7 +275,7 @@ fn transfer(node: &Node) -> (Sender, Link, DuplexStream) {
 
 fn transfer_with(node: &Node, retention: &Arc<Retention>) -> (Sender, Link, DuplexStream) {
     let (links, far) = one_connection(node);
-    let meta = state::snapshot::meta(&node.machine()).expect("it has members");
+    let meta = apply::snapshot::meta(&node.machine()).expect("it has members");
     let sender = Sender::new(node.state(), retention, node.vote(), &meta, 2);
     (sender, links.separate(2, Lane::Snapshot), far)
 }
@@ -308,7 +308,7 @@ async fn leader_expects_a_member_to_keep_an_installed_snapshot() {
         log: node.log().clone(),
     };
     let mut client = network.new_client(2, &entry::Peer::default()).await;
-    let meta = state::snapshot::meta(&node.machine()).expect("it has members");
+    let meta = apply::snapshot::meta(&node.machine()).expect("it has members");
     let last = entry::log_id_record(&meta.last_log_id.expect("it has entries"));
     let snapshot = entry::Snapshot {
         meta,

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tracing::info;
 
 use super::Applied;
-use super::apply::Applier;
+use super::applier::Applier;
 use super::recent_changes::RecentChanges;
 use super::snapshot::Received;
 use crate::log::entry;

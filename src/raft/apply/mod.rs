@@ -1,6 +1,6 @@
 //! The state that results from applying the log on this member.
 
-pub(crate) mod apply;
+pub(crate) mod applier;
 pub(crate) mod checkpoint;
 pub(crate) mod hashes;
 pub(crate) mod install;
