@@ -13,17 +13,17 @@ use kv_storage::wal;
 use super::config::Timing;
 use super::fatal::Fatal;
 use super::peers::wire::Connect;
-use super::start::initial::Initial;
+use super::start::initial::InitialFlags;
 
 #[derive(Clone, Debug)]
 pub struct Options {
     pub data_dir: PathBuf,
     /// Directory of the log, if not inside the data directory.
     pub wal_dir: Option<PathBuf>,
-    pub initial: Initial,
+    pub initial: InitialFlags,
     /// Removes all other members and continues with this member's data.
     pub force_new_cluster: bool,
-    pub rules: Rules,
+    pub rules: MembershipRules,
     /// The etcd version that this member reports to its peers.
     pub version: String,
     pub timing: Timing,
@@ -56,9 +56,9 @@ impl Default for Options {
         Options {
             data_dir: PathBuf::from("default.etcd"),
             wal_dir: None,
-            initial: Initial::default(),
+            initial: InitialFlags::default(),
             force_new_cluster: false,
-            rules: Rules::default(),
+            rules: MembershipRules::default(),
             version: String::new(),
             timing: Timing::default(),
             snapshot_count: 10_000,
@@ -80,7 +80,7 @@ impl Default for Options {
 
 /// Rules for membership changes.
 #[derive(Clone, Copy, Debug)]
-pub struct Rules {
+pub struct MembershipRules {
     /// If true, membership changes that could cost the cluster its quorum are rejected.
     pub strict: bool,
     pub max_learners: usize,
@@ -95,9 +95,9 @@ pub struct Rules {
     pub founds_alone: bool,
 }
 
-impl Default for Rules {
-    fn default() -> Rules {
-        Rules {
+impl Default for MembershipRules {
+    fn default() -> MembershipRules {
+        MembershipRules {
             strict: true,
             max_learners: 1,
             replace_after: Duration::from_secs(30),

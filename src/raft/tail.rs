@@ -21,7 +21,7 @@ pub struct Tail {
 }
 
 /// The result of reading earlier revisions with [`Tail::read_back`].
-pub enum Slice {
+pub enum PastEvents {
     /// The events of complete revisions, and the next revision to read.
     Events(Vec<Arc<Event>>, i64),
     /// The requested revision is compacted. The value is the revision of the compaction.
@@ -67,7 +67,7 @@ impl Tail {
         revisions: usize,
         bytes: usize,
         memory: usize,
-    ) -> impl Future<Output = Result<Slice, Fault>> + Send + use<> {
+    ) -> impl Future<Output = Result<PastEvents, Fault>> + Send + use<> {
         let (past, compacted) = {
             let machine = self.state.machine.read();
             (machine.store.past(from, upto), machine.store.compacted())
@@ -78,19 +78,19 @@ impl Tail {
         let tables = self.state.tables.clone();
         async move {
             if let Some((events, next)) = recent.flatten() {
-                return Ok(Slice::Events(events, next));
+                return Ok(PastEvents::Events(events, next));
             }
             let Ok(past) = past else {
-                return Ok(Slice::Compacted(compacted));
+                return Ok(PastEvents::Compacted(compacted));
             };
             blocking(move || {
                 let mut past = past.within(memory);
                 Ok(match past.read(&*tables, revisions, bytes)? {
-                    None => Slice::Replaced,
+                    None => PastEvents::Replaced,
                     Some((_, next)) if next == from && from <= upto => past
                         .first_keys(&*tables)?
-                        .map_or(Slice::Replaced, Slice::TooLarge),
-                    Some((events, next)) => Slice::Events(events, next),
+                        .map_or(PastEvents::Replaced, PastEvents::TooLarge),
+                    Some((events, next)) => PastEvents::Events(events, next),
                 })
             })
             .await

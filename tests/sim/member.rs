@@ -14,7 +14,8 @@ use kv_base::Fault;
 use kv_raft::admission::{self, Admission, KnownMember, Mode, Newcomer, PeerPort, Reply};
 use kv_raft::repair::Repair;
 use kv_raft::{
-    Connect, Environment, Fatal, Identity, Initial, InitialState, Lane, Node, Slice, Wire, repair,
+    Connect, Environment, Fatal, Identity, InitialFlags, InitialState, Lane, Node, PastEvents,
+    Wire, repair,
 };
 use kv_server::testing::embedded;
 use kv_server::testing::embedded::Embedded;
@@ -77,13 +78,13 @@ pub struct Member {
     /// Bits were flipped or log data was lost, so the server may report damaged data.
     pub is_corrupted: bool,
     /// The flags that determine how the member starts with an empty disk.
-    pub initial: Initial,
+    pub initial: InitialFlags,
     /// The member has `--join`.
     pub joins: bool,
     /// The member has `--init`.
     pub inits: bool,
     /// Another member's flags, while this member is wrongly started with them.
-    pub borrowed: Option<Initial>,
+    pub borrowed: Option<InitialFlags>,
     /// The member's ID when it last ran.
     id: Option<u64>,
     /// IDs that the member must not use again, because it lost its votes and acknowledged entries from that time.
@@ -117,7 +118,7 @@ pub fn host(url: &str) -> Option<Host> {
 }
 
 impl Member {
-    pub fn new(host: Host, seed: u64, initial: Initial) -> Member {
+    pub fn new(host: Host, seed: u64, initial: InitialFlags) -> Member {
         let slowness = Arc::new(AtomicU64::new(0));
         let slow = slowness.clone();
         // Most jobs take under 2 ms. One in 20 takes up to 40 ms.
@@ -154,7 +155,7 @@ impl Member {
         self.initial.state = InitialState::Existing(None);
     }
 
-    fn flags(&self) -> &Initial {
+    fn flags(&self) -> &InitialFlags {
         self.borrowed.as_ref().unwrap_or(&self.initial)
     }
 
@@ -310,7 +311,7 @@ fn data_dir(host: Host) -> PathBuf {
     PathBuf::from(format!("/m{host}"))
 }
 
-fn settings(host: Host, initial: &Initial) -> (kv_server::Config, kv_raft::Options) {
+fn settings(host: Host, initial: &InitialFlags) -> (kv_server::Config, kv_raft::Options) {
     let words = [
         "--name",
         &initial.name,
@@ -324,9 +325,9 @@ fn settings(host: Host, initial: &Initial) -> (kv_server::Config, kv_raft::Optio
     let options = kv_raft::Options {
         data_dir: data_dir(host),
         initial: initial.clone(),
-        rules: kv_raft::Rules {
+        rules: kv_raft::MembershipRules {
             replace_after: REPLACE_AFTER,
-            ..kv_raft::Rules::default()
+            ..kv_raft::MembershipRules::default()
         },
         snapshot_count: 100,
         snapshot_catchup_entries: 50,
@@ -582,7 +583,7 @@ async fn record_applied(host: Host, node: Node, recorder: Recorder) {
                 .read_back(next, newest, EVENTS_PER_READ, usize::MAX, usize::MAX)
                 .await;
             // The revisions were compacted in the meantime, so they cannot be compared.
-            let Ok(Slice::Events(events, after)) = read else {
+            let Ok(PastEvents::Events(events, after)) = read else {
                 break;
             };
             note(host, &events, &recorder);

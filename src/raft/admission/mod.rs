@@ -25,7 +25,7 @@ pub use self::decide::{Mode, Reply};
 pub use self::newcomer::Newcomer;
 use self::newcomer::{LOG_INTERVAL, MAX_PAUSE, MIN_PAUSE, wait_for_disk};
 use crate::repair::Repair;
-use crate::{Environment, Identity, Initial, InitialCluster, InitialState, Node, Options};
+use crate::{Environment, Identity, InitialCluster, InitialFlags, InitialState, Node, Options};
 
 /// etcd's message to a removed member.
 pub(crate) const REMOVED: &str = "the member has been permanently removed from the cluster";
@@ -98,7 +98,7 @@ impl Admission<'_> {
                     .initial
                     .founders()
                     .is_ok_and(|plan| plan.members.len() == 1),
-            has_own_token: options.initial.token != Initial::default().token,
+            has_own_token: options.initial.token != InitialFlags::default().token,
         };
         // With a random ID, no other member relies on votes or entries that this one has lost. All attempts to join use
         // the same one, so a lost response does no harm.

@@ -63,7 +63,7 @@ use super::{KnownMember, PeerPort, REMOVED, Reply};
 use crate::identity::Identity;
 use crate::peers::link::{Answer, Ask, ask_once};
 use crate::peers::wire::{Connect, Frames, Lane, Wire, send, write_frame};
-use crate::start::initial::{Initial, InitialState};
+use crate::start::initial::{InitialFlags, InitialState};
 
 /// The timeout for one response from another member.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -128,7 +128,10 @@ pub(crate) enum Verdict {
 
 impl Newcomer {
     /// Creates a founder from the `--initial-*` flags, whatever their state.
-    pub(crate) fn founder(initial: &Initial, connect: Arc<dyn Connect>) -> Result<Newcomer, Fault> {
+    pub(crate) fn founder(
+        initial: &InitialFlags,
+        connect: Arc<dyn Connect>,
+    ) -> Result<Newcomer, Fault> {
         let plan = initial.founders()?;
         let others = plan.members.into_iter();
         let others = others.map(|(id, peer)| (id, peer.peer_urls));

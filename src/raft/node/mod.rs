@@ -70,7 +70,7 @@ use super::fatal::Fatal;
 use super::identity::Identity;
 use super::log::Log;
 use super::log::entry::Types;
-use super::options::{Environment, Options, Rules};
+use super::options::{Environment, MembershipRules, Options};
 use super::peers::Peers;
 use super::peers::link::{Introducer, Links};
 use super::propose::request::Requests;
@@ -102,7 +102,7 @@ struct Inner {
     /// True if this member started without a log, and the cluster admitted it.
     is_new: bool,
 
-    rules: Rules,
+    rules: MembershipRules,
     /// One permit: the leader runs one membership change at a time, in FIFO order.
     changing: Semaphore,
     /// Notified after each round of pings.

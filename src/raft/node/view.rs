@@ -26,7 +26,7 @@ use crate::config::Timing;
 use crate::identity::Identity;
 use crate::log::entry::{Types, Vote};
 use crate::log::{Log, entry};
-use crate::options::Rules;
+use crate::options::MembershipRules;
 use crate::peers::Peers;
 use crate::peers::link::Links;
 use crate::role::Leadership;
@@ -285,7 +285,7 @@ impl Node {
         &self.0.peers
     }
 
-    pub(crate) fn rules(&self) -> Rules {
+    pub(crate) fn rules(&self) -> MembershipRules {
         self.0.rules
     }
 

@@ -19,7 +19,7 @@ use super::identity::Identity;
 use super::node::Node;
 use super::options::{Environment, Options};
 use super::start::data_dir::{self, SAVED_PREFIX};
-use super::start::initial::{Initial, InitialState};
+use super::start::initial::{InitialFlags, InitialState};
 
 /// The file in the member's directory with the [`Note`].
 const NOTE: &str = "repair";
@@ -95,7 +95,7 @@ impl Repair {
     }
 
     /// Reads what the directories contain. `now` is the wall clock time in milliseconds.
-    pub(crate) fn files(&self, initial: &Initial, now: i64) -> Result<Files, Fault> {
+    pub(crate) fn files(&self, initial: &InitialFlags, now: i64) -> Result<Files, Fault> {
         let Some(note) = self.note()? else {
             if data_dir::is_blank(&*self.disk, &self.data_dir, Some(&self.wal))? {
                 return Ok(Files::Empty);
@@ -141,7 +141,7 @@ impl Repair {
 
     /// Returns this member's identity if it was admitted but has not received any data yet. Such a member would never
     /// notice its removal, because its log does not list the other members.
-    fn waiting_member(&self, initial: &Initial) -> Option<Identity> {
+    fn waiting_member(&self, initial: &InitialFlags) -> Option<Identity> {
         let owner = wal::owner(&*self.disk, &self.wal).filter(|owner| owner.is_empty)?;
         let own = Identity {
             cluster_id: owner.cluster_id,

@@ -139,11 +139,11 @@ impl Connect for Others {
 }
 
 /// The flags with which the cluster was founded.
-fn founders() -> Initial {
-    Initial {
+fn founders() -> InitialFlags {
+    InitialFlags {
         name: "m".into(),
         cluster: InitialCluster::parse("m=http://m:1,a=http://a:1,b=http://b:1"),
-        ..Initial::default()
+        ..InitialFlags::default()
     }
 }
 
@@ -197,7 +197,7 @@ async fn identify<'a>(
     now: i64,
     find: &'a Find<'a>,
 ) -> Result<Identity, Fault> {
-    let initial = Initial {
+    let initial = InitialFlags {
         state,
         ..founders()
     };

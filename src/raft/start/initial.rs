@@ -89,7 +89,7 @@ impl InitialCluster {
 
 /// The flags that are used only when the data directory is new.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Initial {
+pub struct InitialFlags {
     pub name: String,
     pub cluster: InitialCluster,
     pub token: String,
@@ -99,9 +99,9 @@ pub struct Initial {
     pub advertise_peer_urls: Vec<Url>,
 }
 
-impl Default for Initial {
-    fn default() -> Initial {
-        Initial {
+impl Default for InitialFlags {
+    fn default() -> InitialFlags {
+        InitialFlags {
             name: "default".into(),
             cluster: InitialCluster::parse("default=http://localhost:2380"),
             token: "etcd-cluster".into(),
@@ -120,7 +120,7 @@ pub(crate) struct Plan {
     pub(crate) members: BTreeMap<u64, Peer>,
 }
 
-impl Initial {
+impl InitialFlags {
     /// The identity and the members that the flags describe.
     pub(crate) fn plan(&self) -> Result<Plan, Fault> {
         match self.state {
@@ -196,12 +196,12 @@ fn canonical(members: &BTreeMap<String, Vec<Url>>) -> String {
 mod tests {
     use super::*;
 
-    fn initial(name: &str, cluster: &str, advertised: &str) -> Initial {
-        Initial {
+    fn initial(name: &str, cluster: &str, advertised: &str) -> InitialFlags {
+        InitialFlags {
             name: name.into(),
             cluster: InitialCluster::parse(cluster),
             advertise_peer_urls: Url::parse_list(advertised).expect("URLs"),
-            ..Initial::default()
+            ..InitialFlags::default()
         }
     }
 
@@ -276,9 +276,9 @@ mod tests {
             let error = checked.expect_err(reason);
             assert!(error.contains(reason), "{error}");
         }
-        let existing = |identity| Initial {
+        let existing = |identity| InitialFlags {
             state: InitialState::Existing(identity),
-            ..Initial::default()
+            ..InitialFlags::default()
         };
         assert!(existing(None).plan().is_err());
         let identity = Identity {
@@ -312,12 +312,12 @@ mod tests {
 
     #[test]
     fn ids_are_those_that_etcd_computes() {
-        let plan = Initial::default().plan().expect("the defaults");
+        let plan = InitialFlags::default().plan().expect("the defaults");
         assert_eq!(plan.identity.member_id, 0x8e9e_05c5_2164_694d);
         assert_eq!(plan.identity.cluster_id, 0xcdf8_1819_4e3a_8c32);
         let cluster = "infra1=http://127.0.0.1:12380,infra2=http://127.0.0.1:22380,\
                        infra3=http://127.0.0.1:32380";
-        let three = Initial {
+        let three = InitialFlags {
             token: "etcd-cluster-1".into(),
             ..initial("infra1", cluster, "http://127.0.0.1:12380")
         };

@@ -23,7 +23,7 @@ use tracing::info;
 
 use super::data_dir::{DataDir, LOST_AND_FOUND, member_dirs};
 use super::imported;
-use super::initial::{Initial, Plan};
+use super::initial::{InitialFlags, Plan};
 use crate::identity::Identity;
 use crate::log::entry;
 use crate::log::entry::Membership;
@@ -37,7 +37,7 @@ pub struct Restore {
     pub data_dir: PathBuf,
     /// Directory of the log, if not inside the data directory.
     pub wal_dir: Option<PathBuf>,
-    pub initial: Initial,
+    pub initial: InitialFlags,
     /// How many revisions the restore adds to the snapshot's last revision (`--bump-revision`). If not zero, all
     /// earlier revisions are marked as compacted.
     pub skipped: u64,
@@ -47,7 +47,7 @@ impl Restore {
     /// Computes the member's identity and checks that the target directories are unused. Changes nothing.
     pub fn plan(self) -> Result<Planned, Fault> {
         let plan = self.initial.plan()?;
-        let Initial { name, cluster, .. } = &self.initial;
+        let InitialFlags { name, cluster, .. } = &self.initial;
         let checked = cluster.check_advertised(name, &self.initial.advertise_peer_urls);
         checked.map_err(Fault::Misconfigured)?;
         if !is_vacant(&self.data_dir) && !is_new_disk(&self.data_dir) {

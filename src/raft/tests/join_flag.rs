@@ -42,11 +42,11 @@ struct Host {
 impl Host {
     fn new(net: &Net, name: &str, address: &str) -> Host {
         let url = format!("http://{address}:1");
-        let initial = Initial {
+        let initial = InitialFlags {
             name: name.into(),
             cluster: InitialCluster::parse(&format!("{name}={url}")),
             advertise_peer_urls: Url::parse_list(&url).expect("a URL"),
-            ..Initial::default()
+            ..InitialFlags::default()
         };
         Host {
             net: net.clone(),

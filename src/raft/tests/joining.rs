@@ -410,14 +410,14 @@ async fn admit_with_empty_log(scratch: &Scratch, node: &Node, has_voted: bool) -
     add(node, 77).await;
     let mut options = scratch.options();
     options.data_dir.push("new");
-    options.initial = Initial {
+    options.initial = InitialFlags {
         name: "new".into(),
         cluster: InitialCluster::parse("m1=http://m1:1,new=http://new:1"),
         state: InitialState::Existing(Some(Identity {
             member_id: 77,
             ..node.identity()
         })),
-        ..Initial::default()
+        ..InitialFlags::default()
     };
     start(options.clone()).await.shutdown().await;
     if has_voted {

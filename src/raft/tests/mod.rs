@@ -328,11 +328,11 @@ fn founder(scratch: &Scratch, number: usize, members: usize) -> Options {
     let cluster: Vec<String> = (1..=members).map(name).collect();
     let mut options = scratch.options();
     options.data_dir.push(number.to_string());
-    options.initial = Initial {
+    options.initial = InitialFlags {
         name: format!("m{number}"),
         cluster: InitialCluster::parse(&cluster.join(",")),
         advertise_peer_urls: Url::parse_list(&format!("http://m{number}:1")).expect("a URL"),
-        ..Initial::default()
+        ..InitialFlags::default()
     };
     options
 }

@@ -28,11 +28,11 @@ fn restore(scratch: &Scratch, number: usize, snapshot: &[u8]) -> Options {
         .collect();
     let mut options = scratch.options();
     options.data_dir.push(number.to_string());
-    options.initial = Initial {
+    options.initial = InitialFlags {
         name: format!("m{number}"),
         cluster: InitialCluster::parse(&cluster.join(",")),
         advertise_peer_urls: Url::parse_list(&url(number)).expect("a URL"),
-        ..Initial::default()
+        ..InitialFlags::default()
     };
     let restore = Restore {
         data_dir: options.data_dir.clone(),

@@ -27,7 +27,7 @@ use kv_net::flow::{Account, BUDGET, Charge};
 use kv_net::rpc::charge_watch;
 use kv_net::rpc::outbox::Outbox;
 use kv_net::rpc::watch_frame::Frame;
-use kv_raft::{Change, Node, Slice, Tail};
+use kv_raft::{Change, Node, PastEvents, Tail};
 use kv_runtime::blocking::blocking_if;
 use kv_state::auth::Who;
 use kv_state::mvcc::Event;
@@ -499,20 +499,20 @@ impl HubTask {
                 return Ok(());
             }
             Err(fault) => return Err(fault),
-            Ok(Slice::Events(events, next)) => (events, next),
-            Ok(Slice::Compacted(compacted)) => {
+            Ok(PastEvents::Events(events, next)) => (events, next),
+            Ok(PastEvents::Compacted(compacted)) => {
                 self.core.end_before(compacted).await;
                 return Ok(());
             }
-            Ok(Slice::TooLarge(_)) if is_short => {
+            Ok(PastEvents::TooLarge(_)) if is_short => {
                 outbox.park(capacity / 2);
                 return Ok(());
             }
-            Ok(Slice::TooLarge(keys)) => {
+            Ok(PastEvents::TooLarge(keys)) => {
                 self.core.skip_revision(from, &keys).await;
                 return Ok(());
             }
-            Ok(Slice::Replaced) => return Ok(()),
+            Ok(PastEvents::Replaced) => return Ok(()),
         };
         let wanted = self.core.with_previous_behind(&events, next).await;
         self.core.behind.cost += events.len() + wanted.len();
@@ -552,12 +552,12 @@ impl HubTask {
         from: i64,
         bytes: usize,
         memory: usize,
-    ) -> Result<Result<Slice, Fault>, Fault> {
+    ) -> Result<Result<PastEvents, Fault>, Fault> {
         if let Some(kept) = &self.kept
             && (kept.events[0].revision()..=kept.revision).contains(&from)
         {
             let events = &kept.events[before(&kept.events, from).len()..];
-            return Ok(Ok(Slice::Events(events.to_vec(), kept.revision + 1)));
+            return Ok(Ok(PastEvents::Events(events.to_vec(), kept.revision + 1)));
         }
         let revisions = SLICE_REVISIONS * (1 + self.core.unsynced() / WATCHERS_PER_LENGTH);
         let read = self

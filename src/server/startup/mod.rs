@@ -312,7 +312,7 @@ async fn identify(
         _ if config.existing || !blank && config.discovery.is_some() => Mode::Existing,
         _ => Mode::New,
     };
-    let initial = kv_raft::Initial {
+    let initial = kv_raft::InitialFlags {
         name: config.name.clone(),
         cluster: config.initial_cluster.clone(),
         token: config.token.clone(),
@@ -382,18 +382,18 @@ async fn meet_other_cluster(member: &Member, node: &Node) -> Fault {
     }
 }
 
-fn raft_options(config: &Config, initial: kv_raft::Initial) -> kv_raft::Options {
+fn raft_options(config: &Config, initial: kv_raft::InitialFlags) -> kv_raft::Options {
     kv_raft::Options {
         data_dir: config.data_dir.clone(),
         wal_dir: config.wal_dir.clone(),
         warn_apply: config.warn_apply,
         initial,
         force_new_cluster: config.force_new_cluster,
-        rules: kv_raft::Rules {
+        rules: kv_raft::MembershipRules {
             strict: config.strict_reconfig,
             max_learners: config.max_learners,
             founds_alone: founds_alone(config),
-            ..kv_raft::Rules::default()
+            ..kv_raft::MembershipRules::default()
         },
         version: VERSION.to_string(),
         timing: kv_raft::Timing {
@@ -491,7 +491,7 @@ mod tests {
     /// The flag table repeats the defaults of `kv_raft::Options` for the help text. The two copies must agree.
     #[test]
     fn a_member_without_flags_runs_with_the_defaults_of_raft() {
-        let flags = raft_options(&config(""), kv_raft::Initial::default());
+        let flags = raft_options(&config(""), kv_raft::InitialFlags::default());
         let own = kv_raft::Options::default();
         assert_eq!(flags.snapshot_count, own.snapshot_count);
         assert_eq!(flags.snapshot_catchup_entries, own.snapshot_catchup_entries);

@@ -11,7 +11,7 @@ use kv_cli::format::Format;
 use kv_cli::{parse, progress};
 use kv_ctl::render::{JsonStyle, Page, Render};
 use kv_net::Url;
-use kv_raft::{Initial, InitialCluster};
+use kv_raft::{InitialCluster, InitialFlags};
 use kv_state::machine::snapshot::{ReadError, Status};
 use serde_json::{Value, json};
 use tracing::info;
@@ -228,12 +228,12 @@ impl Restore {
         Ok(kv_raft::Restore {
             data_dir: dir(&self.data_dir).unwrap_or_else(|| format!("{}.etcd", self.name).into()),
             wal_dir: dir(&self.wal_dir),
-            initial: Initial {
+            initial: InitialFlags {
                 name: self.name.clone(),
                 cluster: InitialCluster::parse(&self.initial_cluster),
                 token: self.initial_cluster_token.clone(),
                 advertise_peer_urls: urls,
-                ..Initial::default()
+                ..InitialFlags::default()
             },
             skipped: self.bump_revision,
         })

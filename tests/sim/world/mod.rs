@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use kv_net::Url;
-use kv_raft::{Initial, InitialCluster, InitialState, Node};
+use kv_raft::{InitialCluster, InitialFlags, InitialState, Node};
 use kv_storage::testing::sim_disk::{Failure, SimDisk};
 
 use super::checker::check_run;
@@ -122,11 +122,11 @@ impl World {
         network.set_conditions(normal_conditions.clone());
         let size = [1, 2, 3, 3, 3, 3, 4, 5, 5][rng.usize(..9)];
         let members = (1..=size).map(|host| {
-            let initial = Initial {
+            let initial = InitialFlags {
                 name: format!("m{host}"),
                 cluster: InitialCluster::parse(&initial_cluster(1..=size)),
                 advertise_peer_urls: Url::parse_list(&member::url(host)).expect("a URL"),
-                ..Initial::default()
+                ..InitialFlags::default()
             };
             (host, Member::new(host, rng.u64(..), initial))
         });
@@ -280,14 +280,14 @@ impl World {
 
     /// Starts a member that was added to the cluster.
     fn join(&mut self, host: Host) {
-        let initial = Initial {
+        let initial = InitialFlags {
             name: format!("m{host}"),
             cluster: InitialCluster::parse(&initial_cluster(
                 self.members.keys().copied().chain([host]),
             )),
             state: InitialState::Existing(None),
             advertise_peer_urls: Url::parse_list(&member::url(host)).expect("a URL"),
-            ..Initial::default()
+            ..InitialFlags::default()
         };
         let member = Member::new(host, self.rng.u64(..), initial);
         self.add(member);
@@ -312,10 +312,10 @@ impl World {
         });
         self.log(|| format!("m{old} is killed, and m{host} joins in its place"));
         self.kill(old);
-        let initial = Initial {
+        let initial = InitialFlags {
             name: self.members[&old].initial.name.clone(),
             advertise_peer_urls: Url::parse_list(&member::url(host)).expect("a URL"),
-            ..Initial::default()
+            ..InitialFlags::default()
         };
         let mut member = Member::new(host, self.rng.u64(..), initial);
         member.use_join();

@@ -15,7 +15,7 @@ use kv_api::kvpb::member_change::Change;
 use kv_base::release::VERSION;
 use kv_net::Url;
 use kv_raft::{
-    Connect, Environment, Fatal, Identity, Initial, InitialCluster, Lane, Node, Options, Wire,
+    Connect, Environment, Fatal, Identity, InitialCluster, InitialFlags, Lane, Node, Options, Wire,
 };
 use kv_runtime::clock::{Clock, RealClock};
 use kv_runtime::testing::wait::{retry, until};
@@ -106,11 +106,11 @@ impl Cluster {
         let names = (0..self.quotas.len()).map(|number| format!("m{number}={}", url(number)));
         let mut options = Options {
             data_dir: self.dir.path().join(number.to_string()),
-            initial: Initial {
+            initial: InitialFlags {
                 name: format!("m{number}"),
                 cluster: InitialCluster::parse(&Vec::from_iter(names).join(",")),
                 advertise_peer_urls: Url::parse_list(&url(number)).expect("a URL"),
-                ..Initial::default()
+                ..InitialFlags::default()
             },
             segment_bytes: 1 << 20,
             no_sync: true,
