@@ -12,10 +12,9 @@
 //! | [`tail`] | follows the applied changes, for watchers |
 //! | [`peers`] | connections to the other members, and what is known about them |
 //! | [`role`] | the leader, as this member knows it |
-//! | [`admission`] | decides whether a member founds a cluster, joins it, waits, is replaced or stops |
+//! | [`admission`] | decides whether a member founds a cluster, joins it, waits, is replaced or stops; moves damaged data away |
 //! | [`start`] | opens, restores or imports the files of a member |
-//! | [`repair`] | notes damaged data, and moves it away |
-//! | [`options`] [`config`] | the options of a member, and the settings of openraft that follow from them |
+//! | [`options`] [`initial`] [`config`] | the options of a member, and the settings of openraft that follow from them |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -24,12 +23,12 @@ mod apply;
 mod config;
 mod fatal;
 mod identity;
+mod initial;
 mod log;
 mod node;
 mod options;
 mod peers;
 mod propose;
-pub mod repair;
 mod role;
 mod start;
 mod tail;
@@ -38,18 +37,19 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
+pub use admission::repair;
 pub use apply::hashes::diverged_members;
 pub use apply::recent_changes::Change;
 pub use config::Timing;
 pub use fatal::Fatal;
 pub use identity::Identity;
+pub use initial::{InitialCluster, InitialFlags, InitialState};
 pub use node::{Arrival, Directory, LogJoin, Node, Stall, Status, Store, response_memory};
 pub use options::{Environment, MembershipRules, Options};
 pub use peers::Peers;
 pub use peers::wire::{Connect, Lane, Wire};
 pub use start::data_dir::{is_blank, member_dirs, remove_unfinished};
 pub use start::imported::Imported;
-pub use start::initial::{InitialCluster, InitialFlags, InitialState};
 pub use start::pair::check_pair;
 pub use start::restore::Restore;
 pub use start::stopped::{Stopped, apply_entry, depends_on_keys};

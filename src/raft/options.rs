@@ -12,8 +12,8 @@ use kv_storage::wal;
 
 use super::config::Timing;
 use super::fatal::Fatal;
+use super::initial::InitialFlags;
 use super::peers::wire::Connect;
-use super::start::initial::InitialFlags;
 
 #[derive(Clone, Debug)]
 pub struct Options {

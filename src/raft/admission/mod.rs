@@ -5,6 +5,7 @@
 
 mod decide;
 pub(crate) mod newcomer;
+pub mod repair;
 #[cfg(test)]
 mod tests;
 
@@ -24,7 +25,7 @@ use self::decide::{Action, Flags, OTHER_TOKEN, Question, combine, decide};
 pub use self::decide::{Mode, Reply};
 pub use self::newcomer::Newcomer;
 use self::newcomer::{LOG_INTERVAL, MAX_PAUSE, MIN_PAUSE, wait_for_disk};
-use crate::repair::Repair;
+use self::repair::Repair;
 use crate::{Environment, Identity, InitialCluster, InitialFlags, InitialState, Node, Options};
 
 /// etcd's message to a removed member.
@@ -83,7 +84,7 @@ pub struct Admission<'a> {
 }
 
 impl Admission<'_> {
-    /// Returns the state for [`repair::start`](crate::repair::start). Changes no file except the note of a repair.
+    /// Returns the state for [`repair::start`]. Changes no file except the note of a repair.
     pub async fn identify(mut self) -> Result<InitialState, Fault> {
         let (options, clock) = (self.options, &self.environment.clock);
         let repair = Repair::new(

@@ -47,9 +47,7 @@ use futures_util::stream::FuturesUnordered;
 use kv_api::error::ApiError;
 use kv_api::kvpb::joined::Obstacle;
 use kv_api::kvpb::member_change::Change;
-use kv_api::kvpb::{
-    Greeting, Hello, Join, MemberChange, PeerRequest, PeerResponse, Ping, ReadIndex, Refusal,
-};
+use kv_api::kvpb::{Greeting, Hello, Join, MemberChange, PeerRequest, PeerResponse, Ping, Refusal};
 use kv_base::Fault;
 use kv_net::Url;
 use parking_lot::Mutex;
@@ -61,12 +59,10 @@ use tracing::{info, warn};
 use super::decide::OTHER_TOKEN;
 use super::{KnownMember, PeerPort, REMOVED, Reply};
 use crate::identity::Identity;
-use crate::peers::link::{Answer, Ask, ask_once};
+use crate::initial::{InitialFlags, InitialState};
+use crate::peers::link::{Answer, Ask, ask_member};
 use crate::peers::wire::{Connect, Frames, Lane, Wire, send, write_frame};
-use crate::start::initial::{InitialFlags, InitialState};
 
-/// The timeout for one response from another member.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest and the longest pause between two attempts to reach the other members.
 pub(crate) const MIN_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(1);
@@ -392,13 +388,10 @@ impl Newcomer {
         let hello = Ask::Hello(Hello {
             non_founder: self.met_non_founder.load(Ordering::Relaxed),
         });
-        (id, self.ask(self.own, id, Lane::Hello, hello).await)
-    }
-
-    async fn ask(&self, own: Identity, to: u64, lane: Lane, ask: Ask) -> io::Result<Answer> {
-        let asked = async { ask_once(self.connect.open(own, to, lane).await?, ask).await };
-        let answered = tokio::time::timeout(RESPONSE_TIMEOUT, asked).await;
-        answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        (
+            id,
+            ask_member(&*self.connect, self.own, id, Lane::Hello, hello).await,
+        )
     }
 
     fn ask_all(
@@ -408,7 +401,7 @@ impl Newcomer {
         ask: Ask,
     ) -> FuturesUnordered<impl Future<Output = io::Result<Answer>>> {
         let ids = self.others.iter();
-        ids.map(|id| self.ask(own, *id, lane, ask.clone()))
+        ids.map(|id| ask_member(&*self.connect, own, *id, lane, ask.clone()))
             .collect()
     }
 
@@ -568,25 +561,6 @@ impl Newcomer {
             }
         }
         false
-    }
-
-    /// Returns true if another member is the leader, and has a quorum without this member.
-    /// Does not return while members respond without a leader, because they may be in an election.
-    pub(crate) async fn have_leader(&self) -> bool {
-        loop {
-            let ask = Ask::ReadIndex(ReadIndex::default());
-            let (mut answers, mut has_answer) = (self.ask_all(self.own, Lane::Control, ask), false);
-            while let Some(answer) = answers.next().await {
-                if let Ok(Answer::ReadIndex(_)) = answer {
-                    return true;
-                }
-                has_answer |= answer.is_ok();
-            }
-            if !has_answer {
-                return false;
-            }
-            sleep(MIN_PAUSE).await;
-        }
     }
 }
 

@@ -40,12 +40,12 @@ use tracing::{info, warn};
 use super::install::Installer;
 use super::recent_changes::{Change, RecentChanges};
 use super::snapshot::Content;
+use super::waiters::{Waiter, Waiters};
 use super::{Applied, State, snapshot};
 use crate::fatal::Fatal;
 use crate::identity::Identity;
 use crate::log::entry::{Batch, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
 use crate::log::{Log, entry};
-use crate::propose::{Waiter, Waiters};
 
 /// Applies entries to the state, and sends the results to their waiters.
 pub(crate) struct Applier {

@@ -6,6 +6,7 @@ pub(crate) mod hashes;
 pub(crate) mod install;
 pub(crate) mod recent_changes;
 pub(crate) mod snapshot;
+pub(crate) mod waiters;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

@@ -68,6 +68,7 @@ use super::config;
 use super::config::Timing;
 use super::fatal::Fatal;
 use super::identity::Identity;
+use super::initial::Plan;
 use super::log::Log;
 use super::log::entry::Types;
 use super::options::{Environment, MembershipRules, Options};
@@ -76,7 +77,6 @@ use super::peers::link::{Introducer, Links};
 use super::propose::request::Requests;
 use super::propose::{Forwarded, MAX_FORWARDED, Pending, Proposer};
 use super::role::Role;
-use super::start::initial::Plan;
 use super::start::open::Opened;
 
 /// A running member. Cloning shares it.

@@ -352,6 +352,22 @@ impl LinkTask {
     }
 }
 
+/// The timeout for one response from another member.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Sends one request over a new connection. For a member that does not run yet, and so has no [`Links`].
+pub(crate) async fn ask_member(
+    connect: &dyn Connect,
+    own: Identity,
+    to: u64,
+    lane: Lane,
+    ask: Ask,
+) -> io::Result<Answer> {
+    let asked = async { ask_once(connect.open(own, to, lane).await?, ask).await };
+    let answered = tokio::time::timeout(RESPONSE_TIMEOUT, asked).await;
+    answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+}
+
 /// Sends one request over `wire`, and returns the response.
 pub(crate) async fn ask_once(mut wire: Box<dyn Wire>, ask: Ask) -> io::Result<Answer> {
     let mut out = BytesMut::new();

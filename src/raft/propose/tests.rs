@@ -1,11 +1,13 @@
 //! Tests of the queue of proposals, and of their waiters.
 
+use kv_api::error::Error;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use kv_api::kvpb::internal_raft_request::Command;
 use kv_net::flow::{Account, Kind};
 use kv_net::testing::accounts;
 use kv_runtime::testing::schedules::explore;
+use kv_state::machine::Unfilled;
 
 use super::*;
 

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use kv_api::kvpb::ReadIndex;
 use kv_base::Fault;
 use kv_state::machine::Machine;
 use kv_storage::disk::Disk;
@@ -14,15 +17,18 @@ use kv_storage::{successor, wal};
 use tracing::{info, warn};
 
 use super::data_dir::DataDir;
-use super::initial::{InitialState, Plan};
 use super::{data_dir, pair};
-use crate::admission::Newcomer;
 use crate::apply::State;
 use crate::apply::checkpoint::CheckpointConfig;
 use crate::identity::Identity;
+use crate::initial::{InitialState, Plan};
 use crate::log::{Log, entry};
 use crate::options::{Environment, Options};
-use crate::peers::wire::Connect;
+use crate::peers::link::{Answer, Ask, ask_member};
+use crate::peers::wire::{Connect, Lane};
+
+/// The pause before the other members are asked for their leader again.
+const ASK_PAUSE: Duration = Duration::from_millis(50);
 
 /// The storage of a member, opened and checked.
 pub(crate) struct Opened {
@@ -138,10 +144,13 @@ impl Opened {
         connect: &Arc<dyn Connect>,
         timeout: Duration,
     ) -> Result<(), Fault> {
-        let members = self.members()?.into_iter();
-        let members = members.map(|(id, peer)| (id, peer.peer_urls));
-        let others = Newcomer::new(self.identity, members, connect.clone());
-        match tokio::time::timeout(timeout, others.have_leader()).await {
+        let mut others = self.members()?;
+        for (id, peer) in &others {
+            connect.learn(*id, &peer.peer_urls);
+        }
+        others.remove(&self.identity.member_id);
+        let led = have_leader(&**connect, self.identity, others.into_keys().collect());
+        match tokio::time::timeout(timeout, led).await {
             Ok(true) => Err(Fault::Misconfigured(
                 "--force-new-cluster: the other members have a leader, and this one would become a second cluster with \
                  the same clients. Start it without the flag, or stop the others first"
@@ -174,6 +183,27 @@ impl Opened {
             "forcing restart member"
         );
         self.log.force_membership(own, peer)
+    }
+}
+
+/// Returns true if another member is the leader, and has a quorum without this member.
+/// Does not return while members respond without a leader, because they may be in an election.
+async fn have_leader(connect: &dyn Connect, own: Identity, others: Vec<u64>) -> bool {
+    let read = Ask::ReadIndex(ReadIndex::default());
+    let ask = |id: &u64| ask_member(connect, own, *id, Lane::Control, read.clone());
+    loop {
+        let mut answers: FuturesUnordered<_> = others.iter().map(ask).collect();
+        let mut has_answer = false;
+        while let Some(answer) = answers.next().await {
+            if let Ok(Answer::ReadIndex(_)) = answer {
+                return true;
+            }
+            has_answer |= answer.is_ok();
+        }
+        if !has_answer {
+            return false;
+        }
+        tokio::time::sleep(ASK_PAUSE).await;
     }
 }
 

@@ -23,8 +23,8 @@ use tracing::info;
 
 use super::data_dir::{DataDir, LOST_AND_FOUND, member_dirs};
 use super::imported;
-use super::initial::{InitialFlags, Plan};
 use crate::identity::Identity;
+use crate::initial::{InitialFlags, Plan};
 use crate::log::entry;
 use crate::log::entry::Membership;
 

@@ -69,7 +69,7 @@ impl Listing {
                         path.display()
                     )));
                 }
-                // Ignore the old files that a repair of this member has renamed: see `raft/repair/mod.rs`.
+                // Ignore the old files that a repair of this member has renamed: see `raft/admission/repair/mod.rs`.
                 name if name.starts_with("old.") => {}
                 _ => {
                     tracing::warn!(file = %path.display(), "ignoring an unknown file in the directory of the write-ahead log")

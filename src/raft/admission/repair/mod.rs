@@ -14,12 +14,12 @@ use kv_storage::disk::Disk;
 use kv_storage::{disk, successor, wal};
 use tracing::{info, warn};
 
-use super::admission::{self, FIND_PAUSE, Files, KnownMember, PeerPort};
-use super::identity::Identity;
-use super::node::Node;
-use super::options::{Environment, Options};
-use super::start::data_dir::{self, SAVED_PREFIX};
-use super::start::initial::{InitialFlags, InitialState};
+use crate::admission::{self, FIND_PAUSE, Files, KnownMember, PeerPort};
+use crate::identity::Identity;
+use crate::initial::{InitialFlags, InitialState};
+use crate::node::Node;
+use crate::options::{Environment, Options};
+use crate::start::data_dir::{self, SAVED_PREFIX};
 
 /// The file in the member's directory with the [`Note`].
 const NOTE: &str = "repair";
