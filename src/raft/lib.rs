@@ -5,7 +5,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | [`node`] | [`Node`], its handles [`Store`] and [`Directory`] for services, and the background tasks of a member |
+//! | [`node`] | [`Node`], and the background tasks of a member |
 //! | [`propose`] | batches proposals into log entries, or forwards them to the leader |
 //! | [`log`] | openraft's entries on the write-ahead log |
 //! | [`apply`] | applies committed entries; sends, receives and installs snapshots |
@@ -38,16 +38,18 @@ pub mod testing;
 mod tests;
 
 pub use admission::repair;
+pub use apply::applier::OverQuota;
 pub use apply::hashes::diverged_members;
 pub use apply::recent_changes::Change;
 pub use config::Timing;
 pub use fatal::Fatal;
 pub use identity::Identity;
 pub use initial::{InitialCluster, InitialFlags, InitialState};
-pub use node::{Arrival, Directory, LogJoin, Node, Stall, Status, Store, response_memory};
+pub use node::{LeaseService, LogJoin, Node, Stall, Status};
 pub use options::{Environment, MembershipRules, Options};
 pub use peers::Peers;
 pub use peers::wire::{Connect, Lane, Wire};
+pub use propose::KEPT_COPIES;
 pub use start::data_dir::{is_blank, member_dirs, remove_unfinished};
 pub use start::imported::Imported;
 pub use start::pair::check_pair;

@@ -13,6 +13,7 @@ use kv_api::etcdserverpb;
 use kv_base::Fault;
 use kv_raft::admission::{self, Admission, KnownMember, Mode, Newcomer, PeerPort, Reply};
 use kv_raft::repair::Repair;
+use kv_raft::testing::cluster::TestMember;
 use kv_raft::{
     Connect, Environment, Fatal, Identity, InitialFlags, InitialState, Lane, Node, PastEvents,
     Wire, repair,
@@ -22,6 +23,7 @@ use kv_server::testing::embedded::Embedded;
 use kv_state::mvcc::EventType;
 use kv_storage::disk::Disk;
 use kv_storage::testing::sim_disk::SimDisk;
+use kv_store::Store;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -461,7 +463,7 @@ impl Server {
 
     /// Runs the server until it exits, and returns the reason.
     async fn run(&self, mut inside: Embedded, repair: &Repair) -> String {
-        let node = inside.node().clone();
+        let node = inside.store().node().clone();
         let id = node.identity().member_id;
         if self.forgotten.contains(&id) {
             self.recorder.report_violation(format!(
@@ -472,7 +474,11 @@ impl Server {
         *self.process.node.lock() = Some(node.clone());
         self.running.lock().insert(self.host, node.clone());
         let (waiting, mut clients) = mpsc::unbounded_channel();
-        tokio::spawn(accept(node.clone(), self.arrivals.clone(), waiting));
+        tokio::spawn(accept(
+            inside.store().clone(),
+            self.arrivals.clone(),
+            waiting,
+        ));
         tokio::spawn(record_applied(
             self.host,
             node.clone(),
@@ -549,7 +555,7 @@ fn is_meant_for(arrival: &Arrival, own: Identity) -> bool {
 }
 
 /// Serves peer connections, and queues client connections.
-async fn accept(node: Node, arrivals: Arrivals, waiting: mpsc::UnboundedSender<End>) {
+async fn accept(node: Store, arrivals: Arrivals, waiting: mpsc::UnboundedSender<End>) {
     let mut arrivals = arrivals.lock().await;
     while let Some(arrival) = arrivals.recv().await {
         if arrival.purpose == CLIENT {

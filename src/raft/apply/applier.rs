@@ -62,6 +62,9 @@ pub(crate) struct Applier {
     pub(crate) fatal: Fatal,
 }
 
+/// Receives a message each time that an applied proposal finds this member over its quota.
+pub type OverQuota = mpsc::UnboundedReceiver<Option<Answer>>;
+
 /// The waiter of a proposal, and the result to send to it.
 pub(crate) type Answer = (Waiter, Result<Unfilled, Error>);
 

@@ -10,7 +10,7 @@ use openraft::storage::RaftLogStorage;
 use openraft::{Config, LogIdOptionExt, Raft};
 use tokio::sync::mpsc;
 
-use crate::apply::applier::{Adapter, Answer, Applier};
+use crate::apply::applier::{Adapter, Applier, OverQuota};
 use crate::apply::install::Installer;
 use crate::apply::snapshot;
 use crate::log::LogStore;
@@ -25,8 +25,7 @@ pub(crate) struct Components {
     pub(crate) applier: Arc<Applier>,
     pub(crate) installer: Arc<Installer>,
     pub(crate) retention: Arc<Retention>,
-    /// Receives a message each time that an applied proposal finds this member over its quota.
-    pub(crate) full: mpsc::UnboundedReceiver<Option<Answer>>,
+    pub(crate) full: OverQuota,
 }
 
 impl Components {

@@ -3,34 +3,26 @@
 //! `calls` has proposals and reads, and `view` has the accessors. The other files have one concern each, mostly a
 //! background task.
 
-mod alarms;
 mod calls;
-mod capacity;
 mod components;
-mod directory;
 mod election;
 mod joins;
 mod leaders;
-mod leases;
-mod local_writes;
 mod members;
-mod origins;
 mod pings;
 mod purger;
-mod ranges;
 mod reads;
 mod serve;
 mod space;
 mod stalls;
-mod store;
 mod view;
-mod watches;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicBool;
 
 use kv_api::kvpb::Introduction;
 use kv_base::Fault;
+use kv_net::flow::Account;
 use kv_runtime::blocking::blocking;
 use kv_runtime::clock::Clock;
 use kv_runtime::supervisor::{Group, Supervisor, Tasks};
@@ -47,19 +39,13 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
 use self::components::{Components, cannot_start};
-pub use self::directory::Directory;
-use self::leases::LateRenewals;
 use self::purger::Purger;
-use self::ranges::Limits;
-pub use self::ranges::response_memory;
 use self::reads::LastQuorum;
-pub use self::serve::LogJoin;
+pub use self::serve::{LeaseService, LogJoin};
 pub use self::stalls::Stall;
-pub use self::store::Store;
 pub use self::view::Status;
-pub use self::watches::Arrival;
 use super::apply::State;
-use super::apply::applier::Adapter;
+use super::apply::applier::{Adapter, OverQuota};
 use super::apply::checkpoint::{CheckpointConfig, Checkpointer};
 use super::apply::install::Installer;
 #[cfg(test)]
@@ -113,21 +99,16 @@ struct Inner {
     free_space: Arc<FreeSpace>,
     /// True if the voters with enough disk space were no quorum at the last check.
     is_quorum_low: AtomicBool,
-    /// The highest log index for which a request timed out while it waited for the entry to be applied. Until that
-    /// entry is applied, other requests skip this wait.
-    missed: AtomicU64,
-    /// The highest log index for which a lease renewal timed out while it waited for the entry to be applied. Until
-    /// that entry is applied, other renewals skip this wait.
-    missed_soon: AtomicU64,
-    /// The second of the uptime in which Kubernetes' compaction key was last accepted at the memory limit.
-    compaction_key_second: AtomicU64,
     last_quorum: LastQuorum,
-    late_renewals: LateRenewals,
 
     requests: Requests,
     max_request_bytes: usize,
     queues: Queues,
-    limits: Limits,
+    account: Arc<Account>,
+    /// Permits for requests that are sent to the leader. They share one connection, on which a
+    /// longer queue would make all of them time out.
+    leader_requests: Semaphore,
+    over_quota: Mutex<Option<OverQuota>>,
 
     tasks: Tasks,
     /// The lock of the data directory, held until the member has stopped. An incoming snapshot holds it too.
@@ -257,18 +238,16 @@ impl Node {
             progress: watch::Sender::default(),
             free_space: opened.free_space,
             is_quorum_low: AtomicBool::new(false),
-            missed: AtomicU64::new(0),
-            missed_soon: AtomicU64::new(0),
-            compaction_key_second: AtomicU64::new(u64::MAX),
             last_quorum: LastQuorum::default(),
-            late_renewals: LateRenewals::default(),
             max_request_bytes: options.max_request_bytes,
             queues: Queues {
                 proposals: send_proposals,
                 forwarded: send_forwarded,
                 reads: send_reads,
             },
-            limits: Limits::new(),
+            account: Arc::default(),
+            leader_requests: Semaphore::new(2048),
+            over_quota: Mutex::new(Some(components.full)),
             tasks,
             lock: Mutex::new(Some(opened.dir.lock)),
         }));
@@ -302,8 +281,6 @@ impl Node {
         tasks.spawn("promote lessor", node.clone().time_leases_while_leading());
         tasks.spawn("purge log", purger.run());
         tasks.spawn_graceful("checkpoint", node.checkpointer().run());
-        let alarms = node.clone().raise_space_alarms(components.full);
-        tasks.spawn("space alarms", alarms);
         tasks.spawn("free space", node.clone().watch_free_space());
         Ok(node)
     }
@@ -354,7 +331,7 @@ impl Node {
         }
     }
 
-    pub(crate) fn tasks(&self) -> &Tasks {
+    pub fn tasks(&self) -> &Tasks {
         &self.0.tasks
     }
 
@@ -390,11 +367,6 @@ impl Node {
     pub(crate) fn log_bounds(&self) -> (Option<u64>, Option<u64>) {
         let (last, purged) = self.0.log.bounds();
         (last.map(|id| id.index()), purged.map(|id| id.index()))
-    }
-
-    /// Returns true while large proposals are pending.
-    pub(crate) fn has_long_proposals(&self) -> bool {
-        self.0.limits.memory.used(kv_net::flow::Kind::Requests) > 0
     }
 
     /// Queues a proposal without any checks.

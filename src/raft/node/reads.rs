@@ -133,7 +133,7 @@ impl Node {
     }
 
     /// Returns the result of a round without any wait, if this member is the leader and the only voter.
-    pub(super) fn index_if_alone(&self) -> Option<LogId> {
+    pub fn index_if_alone(&self) -> Option<LogId> {
         // A sole voter is its own quorum. No other leader can exist until it has voted in a later term.
         let view = self.view();
         if !view.is_established || !self.log().is_sole_voter() {
@@ -154,7 +154,7 @@ impl Node {
     }
 
     /// Confirms that this member is the leader, and returns the index that it must apply to be up to date.
-    pub(super) async fn confirm_leadership(&self) -> Result<u64, Error> {
+    pub async fn confirm_leadership(&self) -> Result<u64, Error> {
         let view = self.view();
         if view.is_established
             && let Ok(Some(end)) =

@@ -6,15 +6,17 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use bytes::BytesMut;
-use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use kv_api::error::{ApiError, Error};
+use kv_api::etcdserverpb::{
+    LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+};
 use kv_api::kvpb::joined::Obstacle;
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{
     Append, Forward, Forwarded, Greeting, Introduction, LogEntry, PeerRequest, PeerResponse, Pong,
-    Proposal, Refusal, RequestVote, SnapshotPart, TransferReply,
+    Proposal, Refusal, Renewal, RequestVote, SnapshotPart, TransferReply,
 };
 use kv_base::{Fault, metrics};
 use kv_runtime::blocking::{blocking, discard};
@@ -50,9 +52,28 @@ const MAX_CLIENT_REQUESTS: usize = 4096;
 /// Writes a join to the administrative log. It gets a description of the joiner, and the reason if that was rejected.
 pub type LogJoin = Box<dyn Fn(&str, Result<(), &str>) + Send + Sync>;
 
+/// Answers the lease requests that other members forward to the leader.
+pub trait LeaseService: Clone + Send + Sync + 'static {
+    /// Renews a lease on this member, if it leads.
+    fn renew_here(
+        &self,
+        renewal: &Renewal,
+    ) -> impl Future<Output = Result<LeaseKeepAliveResponse, Error>> + Send;
+
+    /// Returns the remaining TTL of a lease, without its keys. Fails unless this member leads.
+    fn time_to_live_here(
+        &self,
+        request: &LeaseTimeToLiveRequest,
+    ) -> impl Future<Output = Result<LeaseTimeToLiveResponse, Error>> + Send;
+
+    /// Records a renewal that this member was too busy to handle in time. Must not take the store's lock.
+    fn record_late_renewal(&self, renewal: &Renewal);
+}
+
 /// One connection from another member.
-struct Connection {
+struct Connection<L> {
     node: Node,
+    leases: L,
     from: u64,
     /// False if the sender may take this member for another one.
     is_addressed: bool,
@@ -71,79 +92,33 @@ impl Node {
     ///
     /// A connection that is not addressed to this member only asks which member runs here. Its sender may belong to an
     /// earlier cluster, so it does not show that member `from` is alive.
-    pub fn serve_peer(
+    pub async fn serve_peer(
         &self,
         from: u64,
         is_addressed: bool,
         wire: Box<dyn Wire>,
         log_join: LogJoin,
-    ) -> BoxFuture<'_, io::Result<()>> {
-        // Without the box, each crate that serves peers would compile the peer protocol again.
-        Box::pin(async move {
-            if is_addressed {
-                self.peers().connected(from);
-            }
-            let served = self
-                .answer_requests(from, is_addressed, wire, log_join)
-                .await;
-            if is_addressed && self.peers().disconnected(from) {
-                self.peers().changed.notify_one();
-                self.on_disconnect(from);
-            }
-            served
-        })
-    }
-
-    async fn answer_requests(
-        &self,
-        from: u64,
-        is_addressed: bool,
-        wire: Box<dyn Wire>,
-        log_join: LogJoin,
+        leases: impl LeaseService,
     ) -> io::Result<()> {
+        if is_addressed {
+            self.peers().connected(from);
+        }
         let connection = Arc::new(Connection {
             node: self.clone(),
             from,
             is_addressed,
             log_join,
+            leases,
             introduction: OnceLock::new(),
             snapshot: Mutex::default(),
             clients: Semaphore::new(MAX_CLIENT_REQUESTS),
         });
-        let (read, mut write) = tokio::io::split(wire);
-        let mut frames = Frames::new(read).counted(from);
-        let sent = metrics::PEER_SENT_BYTES.with_label_values(&[&format!("{from:x}")]);
-        // The futures are first polled in arrival order, so the requests reach openraft in that order.
-        let mut answers = FuturesUnordered::new();
-        let (mut out, mut limit) = (BytesMut::new(), MAX_PENDING_REQUESTS);
-        loop {
-            let for_clients = MAX_CLIENT_REQUESTS - connection.clients.available_permits();
-            tokio::select! {
-                biased;
-                () = self.stopped() => return Ok(()),
-                Some((number, response)) = answers.next() => {
-                    write_frame(&mut out, number, &response);
-                    while let Some(Some((number, response))) = answers.next().now_or_never() {
-                        write_frame(&mut out, number, &response);
-                    }
-                    send(&mut write, &out).await?;
-                    sent.inc_by(out.len() as u64);
-                    out.clear();
-                }
-                next = frames.next::<PeerRequest>(), if answers.len() < limit + for_clients => {
-                    let Some((number, request)) = next? else {
-                        return Ok(());
-                    };
-                    // The chunks of a snapshot are stored one after the other.
-                    if matches!(request.ask, Some(Ask::Snapshot(_))) {
-                        limit = 1;
-                    }
-                    let connection = connection.clone();
-                    answers.push(async move { (number, connection.respond(request).await) });
-                }
-                () = connection.abandoned() => return Err(io::ErrorKind::TimedOut.into()),
-            }
+        let served = connection.answer_requests(wire).await;
+        if is_addressed && self.peers().disconnected(from) {
+            self.peers().changed.notify_one();
+            self.on_disconnect(from);
         }
+        served
     }
 
     /// Records that `leader` has just sent entries or a snapshot chunk.
@@ -235,7 +210,7 @@ fn refuse(reason: impl ToString) -> Answer {
     Answer::Refusal(refusal(reason))
 }
 
-impl Drop for Connection {
+impl<L> Drop for Connection<L> {
     fn drop(&mut self) {
         if let Some(receiver) = self.snapshot.get_mut().take() {
             discard(receiver);
@@ -243,7 +218,45 @@ impl Drop for Connection {
     }
 }
 
-impl Connection {
+impl<L: LeaseService> Connection<L> {
+    async fn answer_requests(self: Arc<Self>, wire: Box<dyn Wire>) -> io::Result<()> {
+        let from = self.from;
+        let (read, mut write) = tokio::io::split(wire);
+        let mut frames = Frames::new(read).counted(from);
+        let sent = metrics::PEER_SENT_BYTES.with_label_values(&[&format!("{from:x}")]);
+        // The futures are first polled in arrival order, so the requests reach openraft in that order.
+        let mut answers = FuturesUnordered::new();
+        let (mut out, mut limit) = (BytesMut::new(), MAX_PENDING_REQUESTS);
+        loop {
+            let for_clients = MAX_CLIENT_REQUESTS - self.clients.available_permits();
+            tokio::select! {
+                biased;
+                () = self.node.stopped() => return Ok(()),
+                Some((number, response)) = answers.next() => {
+                    write_frame(&mut out, number, &response);
+                    while let Some(Some((number, response))) = answers.next().now_or_never() {
+                        write_frame(&mut out, number, &response);
+                    }
+                    send(&mut write, &out).await?;
+                    sent.inc_by(out.len() as u64);
+                    out.clear();
+                }
+                next = frames.next::<PeerRequest>(), if answers.len() < limit + for_clients => {
+                    let Some((number, request)) = next? else {
+                        return Ok(());
+                    };
+                    // The chunks of a snapshot are stored one after the other.
+                    if matches!(request.ask, Some(Ask::Snapshot(_))) {
+                        limit = 1;
+                    }
+                    let connection = self.clone();
+                    answers.push(async move { (number, connection.respond(request).await) });
+                }
+                () = self.abandoned() => return Err(io::ErrorKind::TimedOut.into()),
+            }
+        }
+    }
+
     /// Returns if the next chunk of a snapshot does not arrive. A leader can vanish without closing its connection.
     async fn abandoned(&self) {
         if self.snapshot.lock().is_none() {
@@ -382,14 +395,15 @@ impl Connection {
             }
             Ask::Hello(_) => Answer::Greeting(node.greet(self.from)),
             Ask::Renew(request) => {
-                let renewal = request.clone();
-                let renewed = self.on_main(async move |node| node.renew_here(&renewal).await);
-                let late = || node.record_late_renewal(&request);
+                let (leases, renewal) = (self.leases.clone(), request.clone());
+                let renewed = self.on_main(async move |_| leases.renew_here(&renewal).await);
+                let late = || self.leases.record_late_renewal(&request);
                 let renewed = self.with_timeout(async { Ok(renewed.await) }).await;
                 Answer::Renewed(renewed.inspect_err(|_| late())??)
             }
             Ask::TimeToLive(request) => {
-                let left = self.on_main(async move |node| node.time_to_live_here(&request).await);
+                let leases = self.leases.clone();
+                let left = self.on_main(async move |_| leases.time_to_live_here(&request).await);
                 Answer::TimeToLive(self.with_timeout(left).await?)
             }
         })

@@ -209,7 +209,7 @@ impl Node {
 
     /// Returns the time that delayed renewals get after a pause of the leader. It is longer after an expensive entry,
     /// because a slower follower forwards no renewal until it has applied that entry too.
-    pub(super) fn renewal_grace(&self) -> Duration {
+    pub fn renewal_grace(&self) -> Duration {
         self.timing().election + CHECK_INTERVAL * self.0.progress.borrow().computed / 2
     }
 

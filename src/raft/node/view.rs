@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use kv_api::etcdserverpb::AlarmType;
 use kv_api::kvpb::LogId;
-use kv_base::Fault;
+use kv_base::{Fault, Uptime};
+use kv_net::flow::Account;
 use kv_runtime::clock::Clock;
 use kv_runtime::supervisor::Supervisor;
 use kv_runtime::threads::Threads;
@@ -19,7 +21,7 @@ use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Semaphore, watch};
 
 use super::Node;
-use crate::apply::applier::Adapter;
+use crate::apply::applier::{Adapter, OverQuota};
 use crate::apply::install::Installer;
 use crate::apply::{Applied, State};
 use crate::config::Timing;
@@ -48,12 +50,12 @@ pub struct Status {
 
 impl Node {
     /// Locks the state machine for reading. Hold the guard briefly, and never across an `await`.
-    pub(crate) fn machine(&self) -> RwLockReadGuard<'_, Machine> {
+    pub fn machine(&self) -> RwLockReadGuard<'_, Machine> {
         self.0.state.machine.read()
     }
 
-    /// Locks the state machine for changes that are not in the log: see `local_writes.rs` and `leases.rs`.
-    pub(crate) fn machine_mut(&self) -> RwLockWriteGuard<'_, Machine> {
+    /// Locks the state machine for changes that are not in the log, such as lease renewals and compaction steps.
+    pub fn machine_mut(&self) -> RwLockWriteGuard<'_, Machine> {
         self.0.state.machine.write()
     }
 
@@ -210,6 +212,43 @@ impl Node {
     /// Returns a reader of all future changes, and the current revision.
     pub fn tail(&self) -> (Tail, i64) {
         Tail::new(&self.0.state)
+    }
+
+    /// Returns true while the alarm is active for the member.
+    pub fn has_alarm(&self, kind: AlarmType, member_id: u64) -> bool {
+        let alarms = self.cluster().alarms(kind as i32);
+        alarms.iter().any(|alarm| alarm.member_id == member_id)
+    }
+
+    /// Frees the events of a large change, if no key has changed since `before`.
+    pub fn evict_idle_history(&self, before: Uptime) {
+        self.state().recent_changes.evict_if_idle(before);
+    }
+
+    /// The revision after the entry `index`, if that is among the recent changes.
+    pub fn revision_at(&self, index: u64) -> Option<i64> {
+        let changes = &self.0.state.recent_changes;
+        Some(changes.last(|change| change.index <= index)?.revision)
+    }
+
+    /// The index of the last entry that this member knows as committed.
+    pub fn committed(&self) -> u64 {
+        self.0.log.committed()
+    }
+
+    /// The account of the member's own requests.
+    pub fn account(&self) -> &Arc<Account> {
+        &self.0.account
+    }
+
+    pub fn max_request_bytes(&self) -> usize {
+        self.0.max_request_bytes
+    }
+
+    /// Returns a channel with a message for each applied proposal that finds this member over its quota. The receiver
+    /// must answer the waiters. `None` after the first call.
+    pub fn take_over_quota(&self) -> Option<OverQuota> {
+        self.0.over_quota.lock().take()
     }
 
     pub fn clock(&self) -> &Arc<dyn Clock> {

@@ -247,7 +247,7 @@ const ENTRY_BYTES: usize = 256 * 1024;
 const ENTRY_STORED_BYTES: usize = 4 << 20;
 
 /// A put with `ignore_value` holds this many copies of the stored value, until the tables have written it.
-pub(crate) const KEPT_COPIES: usize = 3;
+pub const KEPT_COPIES: usize = 3;
 
 /// The size that is assumed for such a value, because it can grow before the put is applied: that of a request.
 const KEPT_BYTES: usize = 1536 << 10;

@@ -454,33 +454,6 @@ async fn member_that_removes_itself_gets_a_success_response() {
 }
 
 #[tokio::test]
-async fn requests_to_a_removed_member_fail_as_stopped() {
-    let (scratch, net) = (Scratch::new(), Net::default());
-    let rash = |options: &mut Options| options.rules.strict = false;
-    let nodes = net.found_with(&scratch, 3, rash).await;
-    let leads = leader(&nodes).await;
-    let (leader, follower) = (&nodes[leads], &nodes[(leads + 1) % 3]);
-    let removed = leader.change_members(removal(follower)).await;
-    removed.expect("two members remain");
-    let asked = async {
-        tokio::join!(
-            follower.propose(put("k", "v"), Caller::default()),
-            follower.read_index(),
-            follower.renew(LeaseId(7)),
-        )
-    };
-    let asked = tokio::time::timeout(Duration::from_secs(30), asked).await;
-    let (written, read, renewed) = asked.expect("answers");
-    for error in [written.err(), read.err(), renewed.err()] {
-        let is_stopped = matches!(error, Some(Error::Api(ApiError::Stopped)));
-        assert!(is_stopped, "{error:?}");
-    }
-    for node in nodes {
-        net.stop(node).await;
-    }
-}
-
-#[tokio::test]
 async fn member_removed_before_its_first_entry_learns_of_its_removal() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = Vec::new();

@@ -1,27 +1,13 @@
 //! Consensus does not depend on the main thread or on the store's lock.
 
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::kvpb;
-use kv_state::lease::LeaseId;
 use openraft::network::RPCOption;
 use openraft::raft::AppendEntriesRequest;
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 
 use super::*;
 use crate::log::entry::Peer;
-use crate::peers::link::{Ask, Links};
+use crate::peers::link::Links;
 use crate::peers::network::Network;
-
-/// Blocks the main thread and the stores of all members, as a large deletion does. Returns when the leader has sent
-/// heartbeats for two election timeouts.
-fn block_main_threads(nodes: &[Node], leader: &Node) {
-    let _stores: Vec<_> = nodes.iter().map(Node::machine_mut).collect();
-    let timing = leader.timing();
-    let heartbeats = 2 * timing.election.div_duration_f64(timing.heartbeat) as u64;
-    let goal = leader.appends().0 + heartbeats * (nodes.len() as u64 - 1);
-    let has_sent = holds_within(Duration::from_secs(60), || leader.appends().0 >= goal);
-    assert!(has_sent, "no heartbeats");
-}
 
 #[tokio::test]
 async fn blocked_main_threads_cause_no_election() {
@@ -37,36 +23,6 @@ async fn blocked_main_threads_cause_no_election() {
         put_at(node, "k", "w").await;
         assert_eq!(node.vote(), vote);
     }
-    for node in nodes {
-        net.stop(node).await;
-    }
-}
-
-#[tokio::test]
-async fn forwarded_renewal_counts_although_the_leader_was_too_busy_to_answer() {
-    let (scratch, net) = (Scratch::new(), Net::default());
-    let nodes = net.found_with(&scratch, 3, long_election_timeout).await;
-    let at = leader(&nodes).await;
-    let (leader, follower) = (&nodes[at], &nodes[(at + 1) % 3]);
-    let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 100 });
-    let granted = leader.propose(grant, Caller::default()).await;
-    granted.expect("granted");
-
-    let renewal = Ask::Renew(kvpb::Renewal {
-        id: 7,
-        epoch: None,
-        user: None,
-    });
-    let link = follower
-        .links()
-        .to(leader.identity().member_id, Lane::Clients);
-    let answer = link.ask(renewal);
-    block_main_threads(&nodes, leader);
-    answer.await.expect("an open connection");
-
-    let now = leader.scan_leases();
-    let remaining = leader.machine().lessor.remaining(LeaseId(7), now);
-    assert!(remaining >= Some(99), "{remaining:?}");
     for node in nodes {
         net.stop(node).await;
     }

@@ -1,9 +1,6 @@
 //! Leadership transfer, slow and full disks, removed members, `--force-new-cluster`, and leases without a quorum.
 
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
 use kv_api::kvpb::LeaseExpireRequest;
-use kv_runtime::blocking::SimScheduler;
-use kv_state::machine::command::Quota;
 use tonic::{Code, Status};
 
 use super::*;
@@ -11,27 +8,6 @@ use crate::peers::link::{Answer, Ask, ask_once};
 
 fn id(node: &Node) -> u64 {
     node.identity().member_id
-}
-
-/// The leadership is lost while the request waits for committed entries to be applied.
-#[tokio::test]
-async fn deposed_leader_does_not_report_lease_ttls() {
-    let scratch = Scratch::new();
-    let node = start(scratch.options()).await;
-    until("the member leads", || node.is_leader()).await;
-    let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 });
-    let granted = node.propose(grant, Caller::default()).await;
-    granted.expect("a sole voter commits alone");
-    let request = LeaseTimeToLiveRequest { id: 7, keys: false };
-    let response = node.time_to_live_here(&request).await;
-    assert!((58..=60).contains(&response.expect("the member leads").ttl));
-    node.machine_mut().lessor.demote();
-    let response = node.time_to_live_here(&request).await;
-    assert!(
-        matches!(response, Err(Error::Api(ApiError::NoLeader))),
-        "{response:?}"
-    );
-    node.shutdown().await;
 }
 
 /// Starts three members. Returns the leader and the followers.
@@ -202,72 +178,6 @@ async fn leader_campaigns_again_after_a_failed_transfer() {
     }
 }
 
-/// Simulates a slow disk. Holds the delay per operation in milliseconds, and the scheduler of the work that waits for
-/// the disk.
-struct SlowDisk(Arc<AtomicU64>, SimScheduler);
-
-impl SlowDisk {
-    /// Creates the disk for all members that are started from now on. It has no delay at first.
-    fn new() -> SlowDisk {
-        let millis = Arc::new(AtomicU64::new(0));
-        let delay = millis.clone();
-        let turns = SimScheduler::new(move || Duration::from_millis(delay.load(Ordering::Relaxed)));
-        SimScheduler::set(Some(turns.clone()));
-        SlowDisk(millis, turns)
-    }
-
-    fn slow_down(&self, millis: u64) {
-        self.0.store(millis, Ordering::Relaxed);
-    }
-
-    /// Removes the delay, and returns once the log of `node` is written.
-    fn recover(&self, node: &Node) {
-        self.slow_down(0);
-        while node.log().is_writing() {
-            assert!(self.1.give(), "no log write is queued");
-        }
-    }
-}
-
-/// Starts three founders, and returns them with their disks.
-async fn with_disks(scratch: &Scratch, net: &Net) -> (Vec<Node>, Vec<SlowDisk>) {
-    let disks = Mutex::new(Vec::new());
-    let own_disk = |options: &mut Options| {
-        long_election_timeout(options);
-        disks.lock().push(SlowDisk::new());
-    };
-    let nodes = net.found_with(scratch, 3, own_disk).await;
-    (nodes, disks.into_inner())
-}
-
-#[tokio::test]
-async fn leader_whose_disk_hangs_transfers_leadership() {
-    let (scratch, net) = (Scratch::new(), Net::default());
-    let (mut nodes, mut disks) = with_disks(&scratch, &net).await;
-    let leads = leader(&nodes).await;
-    let (former, disk) = (nodes.remove(leads), disks.remove(leads));
-    disk.slow_down(3_600_000);
-    put_at(&nodes[0], "k", "v").await;
-    until("another one leads", || nodes.iter().any(Node::is_leader)).await;
-    let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 100 });
-    nodes[0]
-        .propose(grant, Caller::default())
-        .await
-        .expect("granted");
-
-    // The former leader cannot save the new term, so openraft never reports the new leader to it.
-    let stuck = tokio::time::timeout(20 * former.timing().election, former.stuck());
-    stuck.await.expect("its watches and lock calls end");
-    assert_eq!(former.renew(LeaseId(7)).await.expect("forwarded"), 100);
-
-    disk.recover(&former);
-    nodes.push(former);
-    until_equal(&nodes).await;
-    for node in nodes {
-        net.stop(node).await;
-    }
-}
-
 #[tokio::test]
 async fn leader_keeps_its_quorum_while_the_followers_sync_slowly() {
     let (scratch, net) = (Scratch::new(), Net::default());
@@ -365,32 +275,6 @@ async fn members_with_slow_disks_elect_a_leader() {
     }
 }
 
-/// The other members can elect a new leader immediately, before this leader's own timeout expires.
-#[tokio::test]
-async fn leader_renews_no_lease_without_a_quorum_round() {
-    let (scratch, net) = (Scratch::new(), Net::default());
-    let patient = |options: &mut Options| options.timing.election = Duration::from_secs(5);
-    let mut nodes = net.found_with(&scratch, 3, patient).await;
-    let leader = nodes.remove(leader(&nodes).await);
-    let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 });
-    let granted = leader.propose(grant, Caller::default()).await;
-    granted.expect("there is a quorum");
-    let renewal = kvpb::Renewal {
-        id: 7,
-        ..Default::default()
-    };
-    leader
-        .renew_here(&renewal)
-        .await
-        .expect("there is a quorum");
-    for node in nodes {
-        net.stop(node).await;
-    }
-    assert!(leader.is_leader());
-    assert!(leader.renew_here(&renewal).await.is_err());
-    net.stop(leader).await;
-}
-
 #[tokio::test]
 async fn removed_leader_hands_over_without_an_election_timeout() {
     let (scratch, net) = (Scratch::new(), Net::default());
@@ -407,53 +291,6 @@ async fn removed_leader_hands_over_without_an_election_timeout() {
     put_at(&others[0], "k", "w").await;
     former.removed().await;
     for node in others.into_iter().chain([former]) {
-        net.stop(node).await;
-    }
-}
-
-/// For part of the election timeout, the removed leader does not know that another member leads.
-#[tokio::test]
-async fn removed_leader_rejects_lease_renewals() {
-    let (scratch, net) = (Scratch::new(), Net::default());
-    let rash = |options: &mut Options| {
-        options.rules.strict = false;
-        options.timing.election = Duration::from_secs(1);
-    };
-    let mut nodes = net.found_with(&scratch, 3, rash).await;
-    let former = nodes.remove(leader(&nodes).await);
-    let removed = former.change_members(removal(&former)).await;
-    removed.expect("two members remain");
-    until("another one leads", || nodes.iter().any(Node::is_leader)).await;
-    let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 });
-    let granted = nodes[0].propose(grant, Caller::default()).await;
-    granted.expect("there is a quorum");
-    let renewal = kvpb::Renewal {
-        id: 7,
-        epoch: None,
-        user: None,
-    };
-    let renewed = former.renew_here(&renewal).await;
-    assert!(renewed.is_err(), "{renewed:?}");
-    for node in nodes.into_iter().chain([former]) {
-        net.stop(node).await;
-    }
-}
-
-#[tokio::test]
-async fn member_over_its_quota_raises_the_alarm_without_local_writes() {
-    let (scratch, net) = (Scratch::new(), Net::default());
-    let mut nodes = Vec::new();
-    for number in 1..=3 {
-        let mut options = founder(&scratch, number, 3);
-        options.machine.quota = Quota::from_flag(i64::from(number == 1));
-        nodes.push(net.start(options).await);
-    }
-    let full = id(&nodes[0]);
-    let _ = nodes[1].propose(put("k", "v"), Caller::default()).await;
-    until("an alarm", || nodes[1].has_alarm(AlarmType::Nospace, full)).await;
-    let alarms = nodes[1].machine().cluster.alarms(AlarmType::None as i32);
-    assert_eq!(alarms.len(), 1, "{alarms:?}");
-    for node in nodes {
         net.stop(node).await;
     }
 }

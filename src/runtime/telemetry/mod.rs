@@ -282,7 +282,8 @@ impl tracing::Subscriber for Writer {
 
 /// Returns the `logger` field of a log line: `raft` for the consensus code, as in etcd, and otherwise none.
 fn logger(target: &str) -> Option<&'static str> {
-    let consensus = target.starts_with("openraft") || target.starts_with("kv_raft");
+    let crates = ["openraft", "kv_raft", "kv_store"];
+    let consensus = crates.iter().any(|name| target.starts_with(name));
     consensus.then_some("raft")
 }
 

@@ -233,7 +233,7 @@ impl Member {
         if method.access() != Access::RootUpToDate {
             self.admin.read_index().await?;
         }
-        if self.directory.check_root(who)? || is_v2_root(self, credentials).await {
+        if self.store.check_root(who)? || is_v2_root(self, credentials).await {
             Ok(())
         } else {
             Err(Unlisted::NeedsV2Root.into())
@@ -251,15 +251,15 @@ impl Member {
             method,
             Authenticate | HealthCheck | HealthList | HealthWatch
         );
-        if is_open || !self.directory.needs_user(credentials.token()) {
+        if is_open || !self.store.needs_user(credentials.token()) {
             return Ok(Who::Anonymous);
         }
         let who = Box::pin(self.identify(credentials)).await?;
         match method.access() {
             Access::Anyone | Access::PerRequest => {}
-            Access::User => self.directory.allow_user(&who).await?,
-            Access::Root => self.directory.allow_root(&who).await?,
-            Access::RootUpToDate => self.directory.check_root(&who).map(drop)?,
+            Access::User => self.store.allow_user(&who).await?,
+            Access::Root => self.store.allow_root(&who).await?,
+            Access::RootUpToDate => self.store.check_root(&who).map(drop)?,
         }
         Ok(who)
     }
@@ -289,7 +289,7 @@ impl Member {
 
     /// Verifies credentials, and returns their user.
     pub(crate) async fn identify(&self, credentials: &Credentials) -> Result<Who, Error> {
-        if !self.directory.needs_user(credentials.token()) {
+        if !self.store.needs_user(credentials.token()) {
             return Ok(Who::Anonymous);
         }
         let Some(token) = credentials.token() else {
@@ -298,7 +298,7 @@ impl Member {
         };
         let known = match &self.logins.tokens {
             Tokens::Off => None,
-            Tokens::Simple => self.directory.bearer(token).await?,
+            Tokens::Simple => self.store.bearer(token).await?,
             Tokens::Signed(jwt) => {
                 let now = self.admin.clock().wall_ms();
                 if jwt.has_seen(token) {
@@ -314,7 +314,7 @@ impl Member {
             }
         };
         // While authentication is disabled, an unknown token is not an error: the client is anonymous.
-        let anonymous = || (!self.directory.is_enabled()).then_some(Who::Anonymous);
+        let anonymous = || (!self.store.is_auth_enabled()).then_some(Who::Anonymous);
         Ok(known.or_else(anonymous).ok_or(ApiError::InvalidAuthToken)?)
     }
 }

@@ -78,7 +78,7 @@ pub(crate) async fn user_change_password(
 }
 
 pub(crate) async fn status(call: &Call, _: AuthStatusRequest) -> Result<AuthStatusResponse> {
-    let (enabled, auth_revision) = call.member.directory.status().await?;
+    let (enabled, auth_revision) = call.member.store.auth_status().await?;
     Ok(AuthStatusResponse {
         header: Some(call.member.header()),
         enabled,
@@ -90,13 +90,13 @@ pub(crate) async fn user_get(
     call: &Call,
     request: AuthUserGetRequest,
 ) -> Result<AuthUserGetResponse> {
-    let roles = call.member.directory.user(&call.who, &request.name).await?;
+    let roles = call.member.store.user(&call.who, &request.name).await?;
     let header = Some(call.member.header());
     Ok(AuthUserGetResponse { header, roles })
 }
 
 pub(crate) async fn user_list(call: &Call, _: AuthUserListRequest) -> Result<AuthUserListResponse> {
-    let users = call.member.directory.users(&call.who).await?;
+    let users = call.member.store.users(&call.who).await?;
     let header = Some(call.member.header());
     Ok(AuthUserListResponse { header, users })
 }
@@ -105,13 +105,13 @@ pub(crate) async fn role_get(
     call: &Call,
     request: AuthRoleGetRequest,
 ) -> Result<AuthRoleGetResponse> {
-    let perm = call.member.directory.role(&call.who, &request.role).await?;
+    let perm = call.member.store.role(&call.who, &request.role).await?;
     let header = Some(call.member.header());
     Ok(AuthRoleGetResponse { header, perm })
 }
 
 pub(crate) async fn role_list(call: &Call, _: AuthRoleListRequest) -> Result<AuthRoleListResponse> {
-    let roles = call.member.directory.roles(&call.who).await?;
+    let roles = call.member.store.roles(&call.who).await?;
     let header = Some(call.member.header());
     Ok(AuthRoleListResponse { header, roles })
 }
@@ -124,7 +124,7 @@ pub(crate) async fn authenticate(
     let (member, AuthenticateRequest { name, password }) = (&call.member, request);
     let password = passwords::significant(password);
     let token = loop {
-        let secret = member.directory.secret(&name).await?;
+        let secret = member.store.secret(&name).await?;
         let (revision, client) = (secret.revision, call.account());
         if !member
             .logins

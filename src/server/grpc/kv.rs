@@ -168,7 +168,7 @@ pub(crate) async fn compact(
     if !member.config.keep_history.is_zero() {
         // Check the permission now: `--keep-history` may postpone the compaction, which then runs without a check.
         let command = Command::Compaction(request);
-        member.directory.require_access(&call.who, &command).await?;
+        member.store.require_access(&call.who, &command).await?;
     }
     let Some(revision) = keep_history::limit(member, request.revision).await? else {
         let header = Some(member.header());
@@ -230,7 +230,7 @@ mod tests {
             };
             let [account] = accounts(100 << 20);
             let (who, mut memory) = (Who::Anonymous, account.charge(Kind::Responses));
-            let store = node.store();
+            let store = node;
             let mut pending = Box::pin(store.read_txn(&who, &request, &mut memory));
             assert!(pending.as_mut().now_or_never().is_none());
             assert!(account.used(Kind::Responses) >= 500_000);
@@ -249,8 +249,8 @@ mod tests {
                 serializable: true,
                 ..RangeRequest::default()
             };
-            let (who, memory) = (Who::Anonymous, node.limits().memory.charge(Kind::Responses));
-            let store = node.store();
+            let (who, memory) = (Who::Anonymous, node.account().charge(Kind::Responses));
+            let store = node;
             let mut pending = Box::pin(store.range_stream(&who, &request, memory));
             assert!(pending.as_mut().now_or_never().is_none());
             assert!(pending.await.is_ok());

@@ -150,7 +150,7 @@ impl Attempt<'_> {
         // A call that will be denied must not count: it would keep the key of another user's cancelled call.
         let call = &self.client.call;
         let who = call.who.clone().without_expiry();
-        let checked = call.member.directory.allow_write(&who, &self.key).await;
+        let checked = call.member.store.allow_write(&who, &self.key).await;
         checked.map_err(|error| without_code(error.into()))?;
         self.keys().at(&self.key).calls += 1;
         let mut outcome = match self.enqueue(name, value).await {

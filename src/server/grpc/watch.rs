@@ -20,9 +20,9 @@ use kv_net::rpc::outbox::{BATCH_BYTES, Outbox};
 use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::watch_frame::Frame;
 use kv_net::rpc::{Inbound, Method, request_bytes};
-use kv_raft::{Arrival, Store};
 use kv_runtime::task;
 use kv_state::auth::Who;
+use kv_store::{Store, WatchArrival};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Interval, MissedTickBehavior};
 use tonic::Status;
@@ -38,7 +38,7 @@ use crate::grpc::call_metrics::{Messages, Received};
 const REQUESTS_AHEAD: usize = 1 << 17;
 
 /// A watch request (or the stream's end, or an error), this member's state when it arrived, and its memory charge.
-type Arrived = (Result<Option<WatchRequest>, Status>, Arrival, Charge);
+type Arrived = (Result<Option<WatchRequest>, Status>, WatchArrival, Charge);
 
 pub(crate) async fn watch(call: Call, inbound: Inbound<Received>) -> Result<Messages, Status> {
     let (member, account) = (call.member.clone(), call.account().clone());
@@ -126,7 +126,7 @@ impl Watching {
         }
     }
 
-    async fn pass(&mut self, request: WatchRequest, arrival: Arrival) -> Result<(), Status> {
+    async fn pass(&mut self, request: WatchRequest, arrival: WatchArrival) -> Result<(), Status> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => {
                 if request.progress_notify && self.ticker.is_none() {
@@ -171,7 +171,7 @@ impl Watching {
         let member = &self.call.member;
         let who = member.identify(&self.call.credentials).await?;
         let range = || hub::range(request);
-        member.directory.allow_watch(&who, range).await?;
+        member.store.allow_watch(&who, range).await?;
         Ok(who.without_expiry())
     }
 }
@@ -193,7 +193,7 @@ impl Arrivals {
         inbound: Inbound<Received>,
         store: &Store,
         account: &Arc<Account>,
-        opened: Arrival,
+        opened: WatchArrival,
     ) -> Arrivals {
         let mut arrivals = Arrivals {
             inbound,
@@ -206,7 +206,7 @@ impl Arrivals {
         arrivals
     }
 
-    fn read_ahead(&mut self, cx: &mut Context<'_>, arrival: Option<Arrival>) {
+    fn read_ahead(&mut self, cx: &mut Context<'_>, arrival: Option<WatchArrival>) {
         while !self.has_ended
             && self.ahead.len() < REQUESTS_AHEAD
             && (self.ahead.is_empty() || self.account.room(Kind::Requests) > 0)
@@ -284,7 +284,6 @@ mod tests {
     use kv_net::Remote;
     use kv_net::rpc::{Encoding, Method, message};
     use kv_net::testing::accounts;
-    use kv_raft::Node;
     use kv_state::auth::Caller;
     use kv_state::machine::Command;
     use tokio::sync::mpsc;
@@ -302,13 +301,8 @@ mod tests {
             let body = Received::new(body, Method::Watch);
             let remote = Remote::new("127.0.0.1:1".into());
             let inbound = Inbound::new(body, Encoding::Identity, 1 << 20, &remote);
-            let mut arrivals = Arrivals::new(
-                inbound,
-                &node.store(),
-                &remote.account(),
-                node.store().arrival(),
-            );
-            let before = node.store().arrival().revision();
+            let mut arrivals = Arrivals::new(inbound, node, &remote.account(), node.arrival());
+            let before = node.arrival().revision();
             let earlier = async {
                 // Five zero bytes are an empty gRPC message.
                 client.send(Bytes::from_static(&[0; 5])).expect("a stream");
@@ -325,14 +319,14 @@ mod tests {
             let (message, arrival, _) = arrivals.next().await;
             assert_eq!(message.expect("a message"), Some(WatchRequest::default()));
             assert_eq!(arrival.revision(), before);
-            assert!(node.store().arrival().revision() > before);
+            assert!(node.arrival().revision() > before);
         })
         .await;
     }
 
     /// Returns a stream that has received `count` copies of `request`, on a connection with this account.
     fn arrived(
-        node: &Node,
+        node: &Store,
         memory: &Arc<Account>,
         request: WatchCreateRequest,
         count: usize,
@@ -344,7 +338,7 @@ mod tests {
         let body = Received::new(Full::new(Bytes::from(sent.repeat(count))), Method::Watch);
         let remote = kv_net::testing::remote(memory);
         let inbound = Inbound::new(body, Encoding::Identity, 1 << 20, &remote);
-        Arrivals::new(inbound, &node.store(), memory, node.store().arrival())
+        Arrivals::new(inbound, node, memory, node.arrival())
     }
 
     #[tokio::test]
@@ -410,10 +404,7 @@ mod tests {
             let request = WatchRequest {
                 request_union: Some(RequestUnion::CreateRequest(create)),
             };
-            watching
-                .pass(request, node.store().arrival())
-                .await
-                .expect("a hub");
+            watching.pass(request, node.arrival()).await.expect("a hub");
             assert_eq!(memory.used(Kind::Watches), 0);
         })
         .await;

@@ -15,9 +15,10 @@ use kv_etcd_files::messages;
 use kv_net::rpc::Method;
 use kv_net::{Remote, RequestBody, Url};
 use kv_raft::admission::KnownMember;
-use kv_raft::{Identity, LogJoin, Wire};
+use kv_raft::{Identity, LeaseService, LogJoin, Wire};
 use kv_runtime::task::Tracker;
 use kv_runtime::threads::run_on;
+use kv_store::Store;
 use prost::Message;
 use serde_json::{Value, json};
 use tracing::debug;
@@ -27,7 +28,7 @@ use crate::audit;
 use crate::audit::Entry;
 use crate::body::Body;
 use crate::call::Credentials;
-use crate::member::{Admin, Member};
+use crate::member::Member;
 use crate::peer_dialer::{
     ANY_MEMBER, CLUSTER_ID, FROM, OTHER_CLUSTER, PROTOCOL, TO, read_id, write_id,
 };
@@ -84,7 +85,7 @@ async fn route(
                 stop_if_founded_again(member, sender).await;
             }
             accept_peer(
-                &member.admin,
+                &member.store,
                 &member.peer_connections,
                 request,
                 remote.clone(),
@@ -195,7 +196,7 @@ async fn stop_if_founded_again(member: &Arc<Member>, (from, urls): (Identity, Ve
     // A restricted client could run a cluster with this ID. A cluster that was founded again has no users.
     let here = member.clone();
     let has_users = run_on(&member.admin.threads().main, async move {
-        here.directory.is_enabled()
+        here.store.is_auth_enabled()
     });
     if member.tls.shares_a_ca && has_users.await {
         return;
@@ -221,20 +222,20 @@ async fn stop_if_founded_again(member: &Arc<Member>, (from, urls): (Identity, Ve
 /// A removed sender is accepted with any recipient ID, so that it learns of its removal. All members that it knows may
 /// have been replaced by new members at the same addresses.
 fn accept_peer(
-    admin: &Arc<Admin>,
+    store: &Store,
     peer_connections: &Tracker,
     request: Request<RequestBody>,
     remote: Arc<Remote>,
 ) -> Response<Body> {
-    let own = admin.identity();
+    let own = store.node().identity();
     if read_id(request.headers(), CLUSTER_ID) != Some(own.cluster_id)
         && let Some(from) = read_id(request.headers(), FROM)
     {
-        admin.record_foreign(from);
+        store.node().record_foreign(from);
     }
     let is_recipient = read_id(request.headers(), TO) == Some(own.member_id);
-    let is_removed = |from| admin.cluster().is_removed(from);
-    let here = admin.clone();
+    let is_removed = |from| store.node().cluster().is_removed(from);
+    let here = store.clone();
     let log_join: LogJoin = Box::new(move |joiner, result| {
         let entry = Entry::new(&remote, "", "MemberJoin", joiner);
         match result {
@@ -324,7 +325,7 @@ async fn lease(member: &Member, request: Request<RequestBody>, remote: &Remote) 
         epoch: None,
         user: None,
     };
-    match member.admin.renew_here(&renewal).await {
+    match member.store.renew_here(&renewal).await {
         Ok(response) if response.ttl > 0 => {
             let kind = HeaderValue::from_static("application/protobuf");
             answer(StatusCode::OK, kind, response.encode_to_vec())
@@ -353,7 +354,7 @@ async fn promote(
         let who = member
             .authorize(Method::MemberPromote, &credentials)
             .await?;
-        member.directory.require_root(&who).await
+        member.store.require_root(&who).await
     };
     if let Err(refusal) = allowed.await {
         entry.deny(&refusal.to_string());
@@ -471,7 +472,7 @@ mod tests {
             change(add, 77).await;
             change(Change::Remove(MemberRemoveRequest { id: 77 }), 0).await;
 
-            let there = Admin::new(node.clone(), tokio::sync::watch::channel(0).1);
+            let there = node.clone();
             let url = listen(move |request| {
                 accept_peer(
                     &there,

@@ -21,6 +21,7 @@ use kv_state::machine::Command;
 use kv_state::mvcc::record;
 use kv_storage::tables::SLOW_READ_RECORDS;
 use kv_storage::testing::sim_disk::SimDisk;
+use kv_store::Store;
 use prost::Message;
 
 use super::*;
@@ -133,7 +134,7 @@ fn in_full(start_revision: i64) -> WatchCreateRequest {
 }
 
 /// A hub with one watch of all keys of the tests, with previous values.
-async fn watched(node: &Node) -> (HubTask, Responses) {
+async fn watched(node: &Store) -> (HubTask, Responses) {
     let (hub, mut task) = Hub::new(node, 1 << 20, false);
     let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
     let created = watch.create(in_full(0), Ok(Who::Anonymous), 1).await;
@@ -143,7 +144,7 @@ async fn watched(node: &Node) -> (HubTask, Responses) {
 }
 
 /// Puts keys that have their names as values, and flushes them to the storage engine.
-async fn put_names(node: &Node, keys: usize) {
+async fn put_names(node: &Store, keys: usize) {
     let mut puts = (0..keys).map(|key| {
         let put = Command::Put(PutRequest {
             key: format!("k{key}").into(),
@@ -161,7 +162,7 @@ async fn put_names(node: &Node, keys: usize) {
     flushed.expect("the flush succeeds");
 }
 
-async fn delete_names(node: &Node) {
+async fn delete_names(node: &Store) {
     let delete = Command::DeleteRange(DeleteRangeRequest {
         key: "k".into(),
         range_end: "l".into(),
@@ -475,7 +476,7 @@ async fn previous_values_of_one_revision_are_bounded() {
         delete_names(node).await;
         let events = tail.read(1).expect("a short history")[0].events.clone();
         for (time, is_first_loaded) in [(Duration::MAX, true), (Duration::ZERO, false)] {
-            let loading = Previous::load(node.clone(), events.clone(), SLICE_BYTES, 1, time);
+            let loading = Previous::load(node.node().clone(), events.clone(), SLICE_BYTES, 1, time);
             let previous = loading.await.expect("readable").expect("no snapshot");
             let has_value: Vec<bool> = events
                 .iter()

@@ -1,18 +1,17 @@
 //! [`Admin`], the handle for members, leadership, status, hashes and defragmentation. Its snapshots are in `export.rs`.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kv_api::error::{ApiError, Error, Unlisted};
-use kv_api::etcdserverpb::{LeaseKeepAliveResponse, Member, StatusResponse};
-use kv_api::kvpb::{MemberChange, Renewal};
+use kv_api::etcdserverpb::{Member, StatusResponse};
+use kv_api::kvpb::MemberChange;
 use kv_base::release::VERSION;
 use kv_base::tables::Table;
 use kv_base::{Fault, disk_space, metrics, tables, text};
 use kv_net::flow::{Account, Workers};
-use kv_raft::{Identity, LogJoin, Node, Peers, Stall, Status, Timing, Wire};
+use kv_raft::{Identity, Node, Peers, Stall, Status, Timing};
 use kv_runtime::clock::Clock;
 use kv_runtime::threads::Threads;
 use kv_state::cluster::Cluster;
@@ -75,9 +74,6 @@ impl Admin {
         fn progress() -> Vec<(u64, u64)>;
         fn appends() -> (u64, u64);
 
-        fn serve_peer(from: u64, is_addressed: bool, wire: Box<dyn Wire>, log_join: LogJoin) -> impl Future<Output = io::Result<()>>;
-        fn renew_here(renewal: &Renewal) -> impl Future<Output = Result<LeaseKeepAliveResponse, Error>>;
-        fn record_foreign(id: u64);
         fn has_founded_without(from: u64) -> bool;
     }
 
@@ -253,7 +249,7 @@ impl Admin {
                 Err(_) => (scan, current) = begin()?,
             }
         };
-        self.node.record_answered_hash(hash);
+        self.node.machine_mut().store.hash_answered(hash);
         timer.observe_duration();
         Ok((hash, current))
     }

@@ -1,6 +1,6 @@
 //! The state shared by all services, endpoints and tasks of a running member.
 //!
-//! Services use the handles [`Store`], [`Directory`] and [`Admin`]. The [`Node`] behind them gives access to the state
+//! Services use the handles [`Store`] and [`Admin`]. The [`Node`] behind them gives access to the state
 //! machine and the tables, so it is private to this module and its background [`tasks`].
 
 mod admin;
@@ -17,10 +17,11 @@ use std::time::Duration;
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::ResponseHeader;
 use kv_net::rpc::Method;
-use kv_raft::{Directory, Identity, Node, Store};
+use kv_raft::{Identity, Node};
 use kv_runtime::task::Tracker;
 use kv_state::auth::Caller;
 use kv_state::machine::{Command, Reply};
+use kv_store::Store;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -44,7 +45,6 @@ pub(crate) struct Member {
     pub(crate) config: Config,
     node: Node,
     pub(crate) store: Store,
-    pub(crate) directory: Directory,
     pub(crate) admin: Arc<Admin>,
     pub(crate) hub: Hub,
     pub(crate) tls: Tls,
@@ -69,18 +69,18 @@ pub(crate) struct Member {
 impl Member {
     pub(crate) fn new(
         config: Config,
-        node: Node,
+        store: Store,
         hub: Hub,
         security: Security,
         traces: Option<Traces>,
         stop: CancellationToken,
         reclaimed: watch::Receiver<i64>,
     ) -> Member {
+        let node = store.node().clone();
         let admin = Admin::new(node.clone(), reclaimed);
         Member {
             config,
-            store: node.store(),
-            directory: node.directory(),
+            store,
             lease_ids: Ids::new(node.identity().member_id, admin.clock().wall_ms()),
             lock_keys: Mutex::default(),
             admin,
@@ -138,7 +138,7 @@ impl Member {
 
     /// Proposes a command with the member itself as the caller.
     async fn propose(&self, command: Command) -> Result<Reply, Error> {
-        self.node.propose(command, Caller::member()).await
+        self.store.propose(command, Caller::member()).await
     }
 
     /// Returns true if this member can serve a call that requires a leader. A renewal is only forwarded, so it needs

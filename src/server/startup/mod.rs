@@ -32,6 +32,7 @@ use kv_runtime::{resource_usage, task, telemetry};
 use kv_state::machine;
 use kv_storage::disk;
 use kv_storage::disk::RealDisk;
+use kv_store::Store;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
@@ -103,7 +104,7 @@ pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<Shut
     };
     watched.get_or_init(|| node.clone());
     let (peer, metrics) = (sockets.peer, sockets.metrics);
-    let running = Running::new(config, node, security, peer, metrics);
+    let running = Running::new(config, Store::new(node), security, peer, metrics);
     let (member, node) = (running.member.clone(), running.node.clone());
     let ended = tokio::select! {
         ending = wait_for_signal_or_removal(&mut signals, &member, &node) => Ok(ending),

@@ -13,6 +13,7 @@ use kv_runtime::supervisor::{Group, Tasks};
 use kv_runtime::systemd::notify_init;
 use kv_runtime::task::Tracker;
 use kv_runtime::telemetry::raw;
+use kv_store::Store;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -49,11 +50,12 @@ impl Running {
     /// Starts everything that needs no quorum: most background tasks, and the peer and metrics listeners.
     pub(crate) fn new(
         config: Config,
-        node: Node,
+        store: Store,
         security: Security,
         peer: Vec<Bound>,
         metrics: Vec<Bound>,
     ) -> Running {
+        let node = store.node().clone();
         let (reclaimed, finished) =
             watch::channel(node.query_local(|machine| machine.store.compaction_finished()));
         let (hub, hub_task) = Hub::new(&node, config.max_receive_bytes(), config.leader_in_headers);
@@ -67,7 +69,7 @@ impl Running {
             traces = Some(tracer);
         }
         let stop = clients.stop.clone();
-        let member = Member::new(config, node.clone(), hub, security, traces, stop, finished);
+        let member = Member::new(config, store, hub, security, traces, stop, finished);
         let running = Running {
             member: Arc::new(member),
             node: node.clone(),
@@ -165,7 +167,7 @@ impl Running {
                 warn!("this member cannot vote yet; accepting clients anyway");
             }
             // Expire leases only while clients can renew them: from now until the shutdown begins.
-            self.node.restart_leases();
+            self.member.store.restart_leases();
             let leases = leases::run(member.clone(), member.stop.clone());
             self.background.spawn_graceful("leases", leases);
             Ok(())

@@ -12,6 +12,7 @@ use kv_state::auth::Caller;
 use kv_state::machine;
 use kv_state::machine::Command;
 use kv_storage::disk::{Disk, RealDisk};
+use kv_store::Store;
 
 use crate::call::Call;
 use crate::config::tests::config;
@@ -21,7 +22,7 @@ use crate::startup::running::Running;
 use crate::tls::Tls;
 
 /// Runs `test` with a member that is the leader. `name` is part of the name of its data directory.
-pub(crate) async fn with_member(name: &str, test: impl AsyncFnOnce(&Node, &ManualClock)) {
+pub(crate) async fn with_member(name: &str, test: impl AsyncFnOnce(&Store, &ManualClock)) {
     with_member_on(RealDisk, 0, name, test).await;
 }
 
@@ -30,7 +31,7 @@ pub(crate) async fn with_member_on(
     disk: impl Disk,
     cache_bytes: usize,
     name: &str,
-    test: impl AsyncFnOnce(&Node, &ManualClock),
+    test: impl AsyncFnOnce(&Store, &ManualClock),
 ) {
     let dir = tempfile::TempDir::with_prefix(format!("kv-{name}-")).expect("a directory");
     let clock = Arc::new(ManualClock::default());
@@ -49,7 +50,7 @@ pub(crate) async fn with_member_on(
         },
         ..Options::default()
     };
-    let node = Node::start(options, environment).await.expect("sound");
+    let node = Store::new(Node::start(options, environment).await.expect("sound"));
     node.read_index()
         .await
         .expect("a single member becomes the leader");
@@ -58,7 +59,7 @@ pub(crate) async fn with_member_on(
 }
 
 /// Starts a server with the default flags and without listeners on `node`.
-pub(crate) fn server(node: &Node) -> Running {
+pub(crate) fn server(node: &Store) -> Running {
     let config = config("");
     let security = Security {
         tls: Tls::default(),
@@ -74,7 +75,7 @@ pub(crate) fn call(server: &Running) -> Call {
 }
 
 /// Puts a key with a value of `bytes`.
-pub(crate) async fn put(node: &Node, key: &[u8], bytes: usize) {
+pub(crate) async fn put(node: &Store, key: &[u8], bytes: usize) {
     let put = Command::Put(PutRequest {
         key: key.to_vec(),
         value: vec![7; bytes],

@@ -120,13 +120,13 @@ async fn dispatch(member: &Arc<Member>, request: BufferedRequest, path: &str) ->
 
 /// Returns true if v3 authentication is off, or if the client has its root role.
 async fn passes_v3(member: &Member, credentials: &Credentials) -> bool {
-    if !member.directory.is_enabled() {
+    if !member.store.is_auth_enabled() {
         return true;
     }
     let Ok(who) = member.identify(credentials).await else {
         return false;
     };
-    member.directory.allow_root(&who).await.is_ok()
+    member.store.allow_root(&who).await.is_ok()
 }
 
 /// Builds an error response in the format that all paths except `/v2/keys` use.

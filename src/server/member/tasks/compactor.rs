@@ -270,7 +270,7 @@ async fn reclaim_all(
             }
             let slice = Instant::now();
             let records = limits.records.min(DELETIONS_PER_FLUSH - unflushed);
-            let (progress, deleted) = node.reclaim_slice(records);
+            let (progress, deleted) = kv_store::reclaim_slice(node, records);
             let finished = node.query_local(|machine| machine.store.compaction_finished());
             unflushed += deleted;
             metrics::DB_COMPACTION_PAUSE.observe(slice.elapsed().as_secs_f64() * 1e3);
@@ -330,7 +330,7 @@ async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
         match fed {
             Ok(Some(hash)) => {
                 drop(next);
-                node.record_compaction_hash(hash);
+                node.machine_mut().store.compaction_hashed(hash);
                 return Ok(Some(hash.hash));
             }
             Ok(None) => tokio::task::yield_now().await,

@@ -101,7 +101,7 @@ fn expired(node: &Node, now: Uptime, large_from: Uptime) -> LeaseExpireRequest {
 
 /// Revokes as many expired leases as fit into one entry. Returns true if more have expired.
 async fn revoke(member: &Member, term: u64, large_from: &mut Uptime) -> bool {
-    let now = member.node.scan_leases();
+    let now = member.store.scan_leases();
     let request = expired(&member.node, now, *large_from);
     let count = request.leases.len();
     if count == 0 {
@@ -160,7 +160,7 @@ async fn expire_v2(node: &Node, term: u64) -> bool {
 async fn checkpoint(member: &Member, term: u64) {
     let now = member.node.clock().uptime();
     let request = member
-        .node
+        .store
         .take_lease_checkpoints(now, CHECKPOINTS_PER_ENTRY);
     if request.checkpoints.is_empty() {
         return;
@@ -185,13 +185,14 @@ mod tests {
     };
     use kv_api::kvpb::{LeaseCheckpointRequest, Renewal, V2Request};
     use kv_net::flow::Kind;
+    use kv_raft::LeaseService;
     use kv_state::auth::{Caller, Who};
 
     use super::*;
     use crate::testing::single_member::{server, with_member};
 
     /// Grants lease 7 with a TTL of 100 s.
-    async fn grant(node: &Node) {
+    async fn grant(node: &kv_store::Store) {
         let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 100 });
         let granted = node.propose(grant, Caller::default()).await;
         granted.expect("granted");
@@ -286,7 +287,7 @@ mod tests {
                 let done = node.propose(command, Caller::default()).await;
                 done.expect("accepted");
             }
-            let mut renewal = std::pin::pin!(node.renew(id));
+            let mut renewal = std::pin::pin!(node.renew_own(id));
             tokio::select! {
                 biased;
                 early = &mut renewal => panic!("the checkpoint was not undone: {early:?}"),
@@ -379,7 +380,7 @@ mod tests {
             };
             let rejected = node.renew_here(&renewal).now_or_never();
             assert!(matches!(rejected, Some(Err(_))));
-            let (renewed, ()) = tokio::join!(node.renew(LeaseId(7)), async {
+            let (renewed, ()) = tokio::join!(node.renew_own(LeaseId(7)), async {
                 let expire =
                     Command::LeaseExpire(expired(node, node.clock().uptime(), Uptime::default()));
                 node.propose_in(node.term(), expire).await.expect("revoked");
@@ -397,8 +398,8 @@ mod tests {
             let request = LeaseTimeToLiveRequest { id: 7, keys: true };
             let forwarded = node.time_to_live_here(&request).await;
             assert!(forwarded.expect("it leads").keys.is_empty());
-            let mut memory = node.limits().memory.charge(Kind::Responses);
-            let response = node.time_to_live(request, &mut memory).await;
+            let mut memory = node.account().charge(Kind::Responses);
+            let response = node.time_to_live(&Who::Member, request, &mut memory).await;
             assert_eq!(response.expect("it leads").keys, [b"k"]);
         })
         .await;

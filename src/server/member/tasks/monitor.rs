@@ -110,7 +110,7 @@ pub(crate) async fn watch_files(stop: CancellationToken) {
 
 /// Enforces `--memory-limit`, until `stop`.
 pub(crate) async fn watch_memory(node: Node, stop: CancellationToken) {
-    let limit_cache = |percent| node.limit_cache(percent);
+    let limit_cache = |percent| node.machine_mut().store.limit_cache(percent);
     let unflushed = || {
         let kept = if flow::BUDGET.is_full() {
             KEPT_TIME_IF_FULL

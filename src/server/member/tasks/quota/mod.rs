@@ -218,7 +218,7 @@ impl Recovery {
             return Ok(false);
         }
         let kept_from = node.clock().wall_ms() - KEPT_HISTORY.as_millis() as i64;
-        let moment = node.own_moment(kept_from).await?;
+        let moment = self.member.store.own_moment(kept_from).await?;
         let half = (moment.oldest + 1).midpoint(moment.newest);
         let limit = match self.aged(0, now) {
             Some(revision) => revision.min(moment.revision),
@@ -313,7 +313,7 @@ impl Recovery {
 
     /// Returns how many of `bytes` must be freed to clear this member's alarm. 0 without an alarm.
     fn excess(&self, bytes: u64) -> u64 {
-        let needed = bytes + self.member.node.rejected_bytes() + 1;
+        let needed = bytes + self.member.store.rejected_bytes() + 1;
         needed.saturating_sub(self.share(CLEAR_PERCENT)) * u64::from(self.has_alarm())
     }
 
@@ -332,7 +332,7 @@ impl Recovery {
     /// retry would raise the alarm again.
     fn reaches(&self, bytes: u64, percent: u64) -> bool {
         let rejected = if self.has_alarm() {
-            self.member.node.rejected_bytes()
+            self.member.store.rejected_bytes()
         } else {
             0
         };

@@ -14,6 +14,7 @@ use kv_api::kvpb::MemberChange;
 use kv_api::kvpb::member_change::Change;
 use kv_base::release::VERSION;
 use kv_net::Url;
+use kv_raft::testing::cluster::TestMember;
 use kv_raft::{
     Connect, Environment, Fatal, Identity, InitialCluster, InitialFlags, Lane, Node, Options, Wire,
 };
@@ -21,6 +22,7 @@ use kv_runtime::clock::{Clock, RealClock};
 use kv_runtime::testing::wait::{retry, until};
 use kv_state::auth::{Caller, Who};
 use kv_state::machine::command::Quota;
+use kv_store::Store;
 use parking_lot::Mutex;
 
 use super::*;
@@ -39,7 +41,7 @@ const VALUE_BYTES: usize = 730;
 /// The network of pipes, and a wall clock that only the test moves.
 #[derive(Default)]
 struct World {
-    nodes: Mutex<HashMap<u64, Node>>,
+    nodes: Mutex<HashMap<u64, Store>>,
     real: RealClock,
     passed_ms: AtomicI64,
 }
@@ -126,7 +128,7 @@ impl Cluster {
             fatal: Fatal::new(|fault| panic!("{fault}")),
             ..Environment::real(self.world.clone())
         };
-        let node = Node::start(options, environment).await.expect("a member");
+        let node = Store::new(Node::start(options, environment).await.expect("a member"));
         let id = node.identity().member_id;
         self.world.nodes.lock().insert(id, node.clone());
         let config = config("--quota-recovery=false");
@@ -158,8 +160,8 @@ impl Cluster {
         }
     }
 
-    fn node(&self, number: usize) -> &Node {
-        &self.members[number].0.node
+    fn node(&self, number: usize) -> &Store {
+        &self.members[number].0.member.store
     }
 
     async fn leader(&self) -> usize {
@@ -345,7 +347,7 @@ async fn alarm_stays_if_a_client_has_raised_it_or_its_write_still_does_not_fit()
         .alarm(AlarmAction::Deactivate, AlarmType::Nospace)
         .await;
 
-    let (store, put) = (cluster.node(0).store(), || {
+    let (store, put) = (cluster.node(0).clone(), || {
         Command::Put(PutRequest::default())
     });
     let checked = store.check_space(&Who::Anonymous, QUOTA, Some(QUOTA), put);

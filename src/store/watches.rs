@@ -6,16 +6,16 @@
 //! A read index would not do. It is taken after the request, so it can cover a write that the client has sent without
 //! waiting for the watch.
 
-use super::Store;
+use crate::Store;
 
 /// The state of this member when a watch request arrived.
 #[derive(Clone, Copy, Debug)]
-pub struct Arrival {
+pub struct WatchArrival {
     revision: i64,
     committed: u64,
 }
 
-impl Arrival {
+impl WatchArrival {
     /// The store's revision.
     pub fn revision(&self) -> i64 {
         self.revision
@@ -24,22 +24,18 @@ impl Arrival {
 
 impl Store {
     /// Captures this member's state for a watch request. Must be called as soon as the request has been read.
-    pub fn arrival(&self) -> Arrival {
-        Arrival {
-            revision: self.node.0.state.applied.borrow().revision,
-            committed: self.node.0.log.committed(),
+    pub fn arrival(&self) -> WatchArrival {
+        WatchArrival {
+            revision: self.node.applied().borrow().revision,
+            committed: self.node.committed(),
         }
     }
 
     /// Returns the revision after which a watch without a start revision reports changes. This member has applied it.
-    pub async fn watch_start(&self, request: Arrival) -> i64 {
+    pub async fn watch_start(&self, request: WatchArrival) -> i64 {
         let (node, index) = (&self.node, request.committed);
-        node.apply_within(node.timing().request(), index, &node.0.missed)
+        node.apply_within(node.timing().request(), index, &self.shared.missed)
             .await;
-        let last = node
-            .state()
-            .recent_changes
-            .last(|change| change.index <= index);
-        last.map_or(0, |last| last.revision).max(request.revision)
+        node.revision_at(index).unwrap_or(0).max(request.revision)
     }
 }

@@ -4,10 +4,8 @@
 //! its expected size after each step, and before it loads each value. If the memory budget is exhausted, the read frees
 //! its memory, waits, and restarts.
 
-use std::num::NonZero;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kv_api::encoded::Encoded;
@@ -15,7 +13,7 @@ use kv_api::error::{ApiError, Error, Unlisted};
 use kv_api::etcdserverpb::{
     LeaseTimeToLiveResponse, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
-use kv_net::flow::{Account, BUDGET, Charge, Kind, SMALL_BYTES, Workers, convert};
+use kv_net::flow::{Account, BUDGET, Charge, Kind, SMALL_BYTES, convert};
 use kv_state::auth::Who;
 use kv_state::lease::LeaseId;
 use kv_state::machine::{Command, Machine, command};
@@ -23,9 +21,8 @@ use kv_state::mvcc::txn::Fill;
 use kv_state::mvcc::{Chunks, Found, RangeScan, Stored, Values, txn};
 use kv_storage::tables::SLOW_READ_RECORDS;
 use prost::Message;
-use tokio::sync::Semaphore;
 
-use super::{Node, Store};
+use crate::Store;
 
 /// The estimated memory in bytes that each key takes in a response.
 const KEY_BYTES: usize = 128;
@@ -36,43 +33,9 @@ const STREAM_FRACTION: usize = 32;
 /// A load of few values counts as slow if it takes this long. One small value from the page cache takes a tenth of it.
 const SLOW_LOAD: Duration = Duration::from_micros(200);
 
-/// The fewest threads for the disk. They mostly wait, so a small machine has more of them than processors.
-const MIN_DISK_THREADS: usize = 4;
-
-/// The resources that the requests of a member share.
-pub struct Limits {
-    /// The account of the member's own requests.
-    pub memory: Arc<Account>,
-    /// The threads that read from the disk for clients.
-    pub(super) disk: Workers,
-    /// Loads of few values use these threads too, until this uptime in microseconds: see [`Node::load`].
-    diverted_until: AtomicU64,
-    /// Permits for requests about leases and watches that are sent to the leader. They share one connection, on which a
-    /// longer queue would make all of them time out.
-    pub(super) forwarded: Semaphore,
-    /// The permit to flush the tables and check the quota again, before a NOSPACE alarm is raised.
-    pub(super) quota_checks: Arc<Semaphore>,
-    /// See [`Node::rejected_bytes`].
-    pub(super) rejected_bytes: AtomicU64,
-}
-
-impl Limits {
-    pub(crate) fn new() -> Limits {
-        let processors = thread::available_parallelism().map_or(1, NonZero::get);
-        Limits {
-            memory: Arc::default(),
-            disk: Workers::new(processors.max(MIN_DISK_THREADS)),
-            diverted_until: AtomicU64::new(0),
-            forwarded: Semaphore::new(2048),
-            quota_checks: Arc::new(Semaphore::new(1)),
-            rejected_bytes: AtomicU64::new(0),
-        }
-    }
-}
-
 /// Returns the memory needed to build a response. `bytes` counts twice, because encoding, sorting or compressing makes
 /// one copy.
-pub fn response_memory(keys: usize, bytes: usize) -> usize {
+fn response_memory(keys: usize, bytes: usize) -> usize {
     let keys = keys.saturating_mul(KEY_BYTES);
     keys.saturating_add(bytes.saturating_mul(2))
 }
@@ -95,7 +58,7 @@ async fn restart(error: Error, memory: &mut Charge) -> Result<(), Error> {
 
 /// The state of a running `RangeStream` call, which returns a range in chunks.
 pub struct RangeStream {
-    node: Node,
+    store: Store,
     chunks: Chunks,
     /// The memory in bytes that is needed to build one chunk of the response.
     most: usize,
@@ -112,38 +75,114 @@ impl RangeStream {
     ) -> Result<(Encoded, Charge, Option<RangeStream>), Error> {
         tokio::task::yield_now().await;
         self.memory.wait(self.most).await?;
-        while self.node.machine().step_stream(&mut self.chunks)? {
+        while self.store.node.machine().step_stream(&mut self.chunks)? {
             tokio::task::yield_now().await;
         }
-        let (node, missing) = (self.node.clone(), self.chunks.missing());
+        let (store, missing) = (self.store.clone(), self.chunks.missing());
         let header = header(self.chunks.began_at());
         let account = self.memory.account().clone();
         let encode = move || {
-            let chunk = self.chunks.encode(&**self.node.tables(), &header)?;
+            let chunk = self.chunks.encode(&**self.store.node.tables(), &header)?;
             let mut memory = self.memory.account().charge(Kind::Responses);
             memory.set(chunk.message().len());
             self.memory.set(SMALL_BYTES);
             Ok((chunk, memory, (!self.chunks.is_done()).then_some(self)))
         };
-        node.load(&account, missing, encode).await
+        store.load(&account, missing, encode).await
     }
 }
 
-impl Node {
-    pub fn limits(&self) -> &Limits {
-        &self.0.limits
+impl Store {
+    /// Answers a Range request, and charges the response to `memory`. `observe` receives the duration of the read
+    /// without waiting time, and the number of keys (`None` if the read was rejected).
+    pub async fn range(
+        &self,
+        who: &Who,
+        request: &RangeRequest,
+        memory: &mut Charge,
+        observe: impl FnOnce(Duration, Option<i64>),
+    ) -> Result<Found, Error> {
+        if !request.serializable {
+            self.node.read_index().await?;
+        }
+        loop {
+            let start = Instant::now();
+            let scan = self.node.machine().range(who, request);
+            let found = match scan {
+                Ok(scan) => self.read_range(scan, 0, memory).await,
+                Err(error) => {
+                    observe(start.elapsed(), None);
+                    return Err(error.into());
+                }
+            };
+            match found {
+                Ok(found) => {
+                    observe(start.elapsed(), Some(found.count()));
+                    return Ok(found);
+                }
+                Err(error) => restart(error, memory).await?,
+            }
+        }
     }
 
-    /// Runs a linearizable query, which sees every write that was acknowledged before the call. `query` runs under the
-    /// store's lock, so it must be short. The queries in `state/machine/read.rs` check permissions.
-    pub async fn query<T>(&self, query: impl FnOnce(&Machine) -> T) -> Result<T, Error> {
-        self.read_index().await?;
-        Ok(self.query_local(query))
+    /// Answers a read-only transaction, and charges the response to `memory`.
+    pub async fn read_txn(
+        &self,
+        who: &Who,
+        request: &TxnRequest,
+        memory: &mut Charge,
+    ) -> Result<TxnResponse, Error> {
+        let node = &self.node;
+        if !txn::is_serializable(request) {
+            node.read_index().await?;
+        }
+        loop {
+            self.reserve_compared(request, memory).await?;
+            let values = node.machine().begin_read_txn(who, request)?;
+            let (succeeded, values) = match self.compare(request, values, memory.account()).await {
+                // A snapshot has replaced the data.
+                Err(Error::Api(ApiError::Compacted)) => continue,
+                compared => compared?,
+            };
+            let begun = node.machine().store.read_txn(request, succeeded, values)?;
+            let Some((mut response, scans)) = begun else {
+                continue;
+            };
+            match self.read_ranges(scans, memory).await {
+                Ok(found) => {
+                    response.fill(&mut found.into_iter());
+                    return Ok(response);
+                }
+                Err(error) => restart(error, memory).await?,
+            }
+        }
     }
 
-    /// Like [`Node::query`], on this member's data, which may be stale.
-    pub fn query_local<T>(&self, query: impl FnOnce(&Machine) -> T) -> T {
-        query(&self.machine())
+    /// Starts a RangeStream in key order. The request's limit must not be negative: the result would be one unbounded
+    /// chunk.
+    pub async fn range_stream(
+        &self,
+        who: &Who,
+        request: &RangeRequest,
+        memory: Charge,
+    ) -> Result<RangeStream, Error> {
+        let node = &self.node;
+        if !request.serializable {
+            node.read_index().await?;
+        }
+        if request.revision > 0 {
+            // Counting the keys at an old revision takes about as long as a step.
+            memory.account().next_step().await;
+        }
+        let longest = self.node.max_request_bytes();
+        let mut chunks = node.machine().range_stream(who, request, longest)?;
+        let most = chunks.limit(BUDGET.capacity() / STREAM_FRACTION);
+        Ok(RangeStream {
+            store: self.clone(),
+            chunks,
+            most,
+            memory,
+        })
     }
 
     /// Waits for the memory that comparing the values or leases of ranges takes.
@@ -156,7 +195,7 @@ impl Node {
         if !txn::stored(request).iter().any(is_range) {
             return Ok(());
         }
-        let keys = self.query_local(|Machine { store, .. }| {
+        let keys = self.node.query_local(|Machine { store, .. }| {
             store.compared_keys(request).min(store.live_keys())
         });
         memory
@@ -176,10 +215,10 @@ impl Node {
                 client.next_step().await;
             }
             if let Some(part) = Stored::by_compare(compare) {
-                values.add(&self.machine().store, part);
+                values.add(&self.node.machine().store, part);
                 values = self.load_values(client, values).await;
             }
-            if !self.machine().store.compare(compare, &mut values)? {
+            if !self.node.machine().store.compare(compare, &mut values)? {
                 return Ok((false, values));
             }
         }
@@ -187,7 +226,7 @@ impl Node {
     }
 
     /// Adds the keys of a lease to `response`, and charges them to `memory` after each step.
-    pub(super) async fn read_lease_keys(
+    pub(crate) async fn read_lease_keys(
         &self,
         response: &mut LeaseTimeToLiveResponse,
         memory: &mut Charge,
@@ -196,7 +235,7 @@ impl Node {
         loop {
             memory.account().next_step().await;
             let known = response.keys.len();
-            let (more, all) = self.query_local(|machine| {
+            let (more, all) = self.node.query_local(|machine| {
                 (
                     machine.add_lease_keys(response),
                     machine.lessor.key_count(id),
@@ -237,7 +276,7 @@ impl Node {
             if scan.has_steps() {
                 memory.account().next_step().await;
             }
-            let more = self.machine().step_range(&mut scan)?;
+            let more = self.node.machine().step_range(&mut scan)?;
             let needed = response_memory(scan.keys(), scan.bytes());
             let keys = scan.max_keys().filter(|_| more).unwrap_or(scan.keys());
             let expected = extrapolate(needed, scan.keys(), keys);
@@ -246,7 +285,7 @@ impl Node {
                 break used + needed;
             }
         };
-        let (tables, missing) = (self.tables(), scan.missing());
+        let (tables, missing) = (self.node.tables(), scan.missing());
         // Sorting copies the values, so a large result takes long even if nothing is missing.
         let is_large = scan.keys() > 1 && memory.is_large();
         if missing == 0 && !is_large {
@@ -302,7 +341,7 @@ impl Node {
     }
 
     /// Like `read_ranges`, for the response to a write. Without memory, it waits and then starts the same scans again.
-    pub(super) async fn read_reply(
+    pub(crate) async fn read_reply(
         &self,
         scans: Vec<RangeScan>,
         memory: &mut Charge,
@@ -323,7 +362,7 @@ impl Node {
     /// Preloads the stored values on which the outcome of a command depends. They are then in the page cache when the
     /// command is applied, so later commands do not wait for the disk. Fails if a value is damaged, because this member
     /// could not apply the command. Returns the bytes of the values that the command writes again.
-    pub(super) async fn load_stored(
+    pub(crate) async fn load_stored(
         &self,
         command: &Command,
         client: &Arc<Account>,
@@ -332,7 +371,7 @@ impl Node {
         if let Command::Txn(request) = command {
             self.reserve_compared(request, &mut memory).await?;
         }
-        let values = self.machine().store.preload(&command::stored(command));
+        let values = self.node.machine().store.preload(&command::stored(command));
         let mut values = self.load_values(client, values).await;
         match values.take_error() {
             Some(Error::Fault(fault)) => Err(fault.into()),
@@ -342,7 +381,7 @@ impl Node {
 
     /// Loads from disk the stored values that a command depends on and that are not in memory yet.
     async fn load_values(&self, client: &Arc<Account>, values: Values) -> Values {
-        let (tables, missing) = (self.tables().clone(), values.missing());
+        let (tables, missing) = (self.node.tables().clone(), values.missing());
         let load = move || values.load(&*tables);
         // Box this future, so that the futures of calls that load no values stay small.
         Box::pin(self.load(client, missing, load)).await
@@ -352,7 +391,7 @@ impl Node {
     ///
     /// Even a few values can be large, or on a slow disk. After such a load has blocked this thread, the next loads use
     /// blocking threads for the same time. A burst of them then cannot stall the thread.
-    pub async fn load<T: Send + 'static>(
+    pub(crate) async fn load<T: Send + 'static>(
         &self,
         client: &Arc<Account>,
         missing: usize,
@@ -361,112 +400,18 @@ impl Node {
         if missing == 0 {
             return work();
         }
-        let (limits, start) = (&self.0.limits, self.0.clock.uptime().0);
-        let until = &limits.diverted_until;
+        let (shared, start) = (&self.shared, self.node.clock().uptime().0);
+        let until = &shared.diverted_until;
         if missing >= SLOW_READ_RECORDS
             || start < Duration::from_micros(until.load(Ordering::Relaxed))
         {
-            return limits.disk.run(client, work).await;
+            return shared.disk.run(client, work).await;
         }
         let done = work();
-        let took = self.0.clock.uptime().0.saturating_sub(start);
+        let took = self.node.clock().uptime().0.saturating_sub(start);
         if took >= SLOW_LOAD {
             until.fetch_max((start + took * 2).as_micros() as u64, Ordering::Relaxed);
         }
         done
-    }
-}
-
-impl Store {
-    /// Answers a Range request, and charges the response to `memory`. `observe` receives the duration of the read
-    /// without waiting time, and the number of keys (`None` if the read was rejected).
-    pub async fn range(
-        &self,
-        who: &Who,
-        request: &RangeRequest,
-        memory: &mut Charge,
-        observe: impl FnOnce(Duration, Option<i64>),
-    ) -> Result<Found, Error> {
-        if !request.serializable {
-            self.node.read_index().await?;
-        }
-        loop {
-            let start = Instant::now();
-            let scan = self.node.machine().range(who, request);
-            let found = match scan {
-                Ok(scan) => self.node.read_range(scan, 0, memory).await,
-                Err(error) => {
-                    observe(start.elapsed(), None);
-                    return Err(error.into());
-                }
-            };
-            match found {
-                Ok(found) => {
-                    observe(start.elapsed(), Some(found.count()));
-                    return Ok(found);
-                }
-                Err(error) => restart(error, memory).await?,
-            }
-        }
-    }
-
-    /// Answers a read-only transaction, and charges the response to `memory`.
-    pub async fn read_txn(
-        &self,
-        who: &Who,
-        request: &TxnRequest,
-        memory: &mut Charge,
-    ) -> Result<TxnResponse, Error> {
-        let node = &self.node;
-        if !txn::is_serializable(request) {
-            node.read_index().await?;
-        }
-        loop {
-            node.reserve_compared(request, memory).await?;
-            let values = node.machine().begin_read_txn(who, request)?;
-            let (succeeded, values) = match node.compare(request, values, memory.account()).await {
-                // A snapshot has replaced the data.
-                Err(Error::Api(ApiError::Compacted)) => continue,
-                compared => compared?,
-            };
-            let begun = node.machine().store.read_txn(request, succeeded, values)?;
-            let Some((mut response, scans)) = begun else {
-                continue;
-            };
-            match node.read_ranges(scans, memory).await {
-                Ok(found) => {
-                    response.fill(&mut found.into_iter());
-                    return Ok(response);
-                }
-                Err(error) => restart(error, memory).await?,
-            }
-        }
-    }
-
-    /// Starts a RangeStream in key order. The request's limit must not be negative: the result would be one unbounded
-    /// chunk.
-    pub async fn range_stream(
-        &self,
-        who: &Who,
-        request: &RangeRequest,
-        memory: Charge,
-    ) -> Result<RangeStream, Error> {
-        let node = &self.node;
-        if !request.serializable {
-            node.read_index().await?;
-        }
-        if request.revision > 0 {
-            // Counting the keys at an old revision takes about as long as a step.
-            memory.account().next_step().await;
-        }
-        let longest = node.0.max_request_bytes;
-        let mut chunks = node.machine().range_stream(who, request, longest)?;
-        let most = chunks.limit(BUDGET.capacity() / STREAM_FRACTION);
-        Ok(RangeStream {
-            node: node.clone(),
-            chunks,
-            most,
-            memory,
-        })
     }
 }

@@ -1,4 +1,4 @@
-//! [`Directory`], the handle for users, roles, permissions and alarms.
+//! Answers a service's questions about users, roles and permissions.
 //!
 //! A method `allow_…` checks this member's data first, and catches up with the leader only before it rejects a request. A
 //! method `require_…` always catches up, for operations that are not checked again when applied.
@@ -6,31 +6,19 @@
 use kv_api::KeyRange;
 use kv_api::authpb::Permission;
 use kv_api::error::{ApiError, Error};
-use kv_api::etcdserverpb::{AlarmMember, AlarmType};
 use kv_state::auth::{Access, Secret, Who, tokens};
 use kv_state::machine::{Command, Machine};
 
-use super::Node;
+use crate::Store;
 
-/// Answers a service's questions about users and their permissions. Changes are commands for [`Store`](super::Store).
-pub struct Directory {
-    pub(super) node: Node,
-}
-
-impl Node {
-    pub fn directory(&self) -> Directory {
-        Directory { node: self.clone() }
-    }
-}
-
-impl Directory {
+impl Store {
     /// Returns true if authentication is enabled on this member.
-    pub fn is_enabled(&self) -> bool {
+    pub fn is_auth_enabled(&self) -> bool {
         self.node.machine().auth.is_enabled()
     }
 
     /// Returns whether authentication is enabled, and the revision of the users and roles.
-    pub async fn status(&self) -> Result<(bool, u64), Error> {
+    pub async fn auth_status(&self) -> Result<(bool, u64), Error> {
         let status = |machine: &Machine| (machine.auth.is_enabled(), machine.auth.revision());
         self.node.query(status).await
     }
@@ -60,14 +48,15 @@ impl Directory {
 
     /// The user of a simple token. Another member may have issued it in an entry that is not applied here yet.
     pub async fn bearer(&self, token: &str) -> Result<Option<Who>, Error> {
-        let find = |machine: &Machine| machine.auth.bearer(token, self.node.clock().uptime());
+        let node = &self.node;
+        let find = |machine: &Machine| machine.auth.bearer(token, node.clock().uptime());
         // Read the applied index before the token lookup, because the token's entry may be applied between the two.
-        let applied = self.node.applied().borrow().index;
-        let known = self.node.query_local(find);
+        let applied = node.applied().borrow().index;
+        let known = node.query_local(find);
         if known.is_some() || tokens::index(token).is_none_or(|index| index < applied) {
             return Ok(known);
         }
-        self.node.query(find).await
+        node.query(find).await
     }
 
     /// Checks the root role on this member's data only. Returns true if authentication is enabled.
@@ -78,24 +67,24 @@ impl Directory {
 
     pub async fn allow_user(&self, who: &Who) -> Result<(), Error> {
         let check = |machine: &Machine| machine.auth.check_user(who);
-        self.node.allow(check).await
+        self.allow(check).await
     }
 
     pub async fn allow_root(&self, who: &Who) -> Result<(), Error> {
         let check = |machine: &Machine| machine.auth.check_root(who);
-        self.node.allow(check).await
+        self.allow(check).await
     }
 
     pub async fn allow_write(&self, who: &Who, key: &[u8]) -> Result<(), Error> {
         let check = |machine: &Machine| machine.auth.check_keys(who, Access::Write, key, &[]);
-        self.node.allow(check).await
+        self.allow(check).await
     }
 
     /// `range` creates the key range for each check. That copy is not charged to the memory budget, so it must not
     /// exist while this member catches up with the leader.
     pub async fn allow_watch(&self, who: &Who, range: impl Fn() -> KeyRange) -> Result<(), Error> {
         let check = |machine: &Machine| machine.watch(who, &range()).map(drop);
-        self.node.allow(check).await
+        self.allow(check).await
     }
 
     pub async fn require_root(&self, who: &Who) -> Result<(), Error> {
@@ -107,16 +96,34 @@ impl Directory {
         self.read(check).await
     }
 
-    /// Returns the active alarms of all members.
-    pub fn alarms(&self) -> Vec<AlarmMember> {
-        self.node.cluster().alarms(AlarmType::None as i32)
-    }
-
     /// Runs a linearizable query that can fail.
     async fn read<T>(
         &self,
         query: impl FnOnce(&Machine) -> Result<T, ApiError>,
     ) -> Result<T, Error> {
         Ok(self.node.query(query).await??)
+    }
+
+    /// Returns true if authentication is enabled on this member. Also true if `token` was issued by a log entry that
+    /// is not applied here yet: authentication may have been enabled before that entry.
+    pub fn needs_user(&self, token: Option<&str>) -> bool {
+        let issued = token.and_then(tokens::index);
+        let machine = self.node.machine();
+        let applied = machine.applied().map_or(0, |last| last.index);
+        machine.auth.is_enabled() || issued.is_some_and(|index| index > applied)
+    }
+
+    /// Runs `check` on this member's data. If it fails, catches up with the leader and runs it again.
+    pub(crate) async fn allow(
+        &self,
+        check: impl Fn(&Machine) -> Result<(), ApiError>,
+    ) -> Result<(), Error> {
+        let local = self.node.query_local(&check);
+        if local.is_ok() {
+            return Ok(());
+        }
+        // If this member cannot catch up with the leader, for example because there is none, return the result of the
+        // check on its own data.
+        Ok(self.node.query(&check).await.unwrap_or(local)?)
     }
 }

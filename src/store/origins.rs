@@ -13,17 +13,7 @@ use kv_state::auth::Who;
 use kv_state::machine::Machine;
 use kv_state::mvcc::origin::Moment;
 
-use super::{Node, Store};
-
-impl Node {
-    /// Like [`Store::moment`], but for this member's own use: it checks no permissions, and does not queue behind client
-    /// requests.
-    pub async fn own_moment(&self, time_ms: i64) -> Result<Moment, Error> {
-        let timeline = self.query(|machine| machine.store.timeline()).await?;
-        let tables = self.tables().clone();
-        blocking(move || timeline.find(&*tables, time_ms)).await
-    }
-}
+use crate::Store;
 
 impl Store {
     /// Returns the origin of each change, if the user may read all their keys. Also returns the store's revision.
@@ -70,6 +60,14 @@ impl Store {
     ) -> Result<T, Error> {
         let (found, tables) = (self.node.query(find).await??, self.node.tables().clone());
         let read = move || read(found, &*tables);
-        self.node.0.limits.disk.run(client, read).await
+        self.shared.disk.run(client, read).await
+    }
+
+    /// Like [`Store::moment`], but for this member's own use: it checks no permissions, and does not queue behind client
+    /// requests.
+    pub async fn own_moment(&self, time_ms: i64) -> Result<Moment, Error> {
+        let timeline = self.node.query(|machine| machine.store.timeline()).await?;
+        let tables = self.node.tables().clone();
+        blocking(move || timeline.find(&*tables, time_ms)).await
     }
 }

@@ -1,5 +1,7 @@
 //! A network and a disk for tests.
 
+pub mod cluster;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::peers::link::{Answer, Ask};
 use crate::{Connect, Identity, Lane, Wire};
 
 /// A `Connect` for a cluster of one: every connection fails.
@@ -199,14 +202,14 @@ impl crate::Node {
         }
     }
 
-    /// Serves a connection that is addressed to this member.
-    pub async fn serve(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
-        self.serve_peer(from, true, wire, Box::new(|_, _| {})).await
+    /// Lets a test change the state machine under the store's lock.
+    pub fn change_local(&self, change: impl FnOnce(&mut kv_state::machine::Machine)) {
+        change(&mut self.machine_mut());
     }
 
-    /// Serves a connection that is addressed to any member.
-    pub async fn answer_all(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
-        self.serve_peer(from, false, wire, Box::new(|_, _| {}))
-            .await
+    /// Sends the request of a client to member `to`, before the future is polled.
+    pub fn ask(&self, to: u64, ask: Ask) -> impl Future<Output = Result<Answer, String>> {
+        let answer = self.links().to(to, Lane::Clients).ask(ask);
+        async { answer.await.map_err(|error| error.to_string()) }
     }
 }
