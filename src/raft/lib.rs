@@ -45,7 +45,7 @@ pub use config::Timing;
 pub use fatal::Fatal;
 pub use identity::Identity;
 pub use initial::{InitialCluster, InitialFlags, InitialState};
-pub use node::{LeaseService, LogJoin, Node, Stall, Status};
+pub use node::{LeaseService, LogJoin, Node, Stall, Stalls, Status};
 pub use options::{Environment, MembershipRules, Options};
 pub use peers::Peers;
 pub use peers::wire::{Connect, Lane, Wire};

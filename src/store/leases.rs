@@ -150,7 +150,7 @@ impl Store {
         for id in late {
             machine.lessor.renew(id, now);
         }
-        machine.lessor.scan(now, node.renewal_grace());
+        machine.lessor.scan(now, node.stalls().renewal_grace());
         now
     }
 

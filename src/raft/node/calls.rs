@@ -8,7 +8,8 @@ use std::time::Duration;
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmRequest, AlarmType};
-use kv_api::kvpb::Proposal;
+use kv_api::kvpb::member_change::Change;
+use kv_api::kvpb::{MemberChange, Proposal};
 use kv_base::metrics;
 use kv_net::flow::{Charge, Kind};
 use kv_state::auth::Caller;
@@ -16,9 +17,9 @@ use kv_state::machine::{Command, Machine, Reply, Unfilled, command, follow};
 use openraft::impls::OneshotResponder;
 use prost::Message;
 use tokio::sync::oneshot;
-use tracing::warn;
+use tracing::{info, warn};
 
-use super::{Node, reads};
+use super::{Node, leaders, members, reads};
 use crate::log::entry;
 use crate::log::entry::Batch;
 use crate::peers::link::{Answer, Ask};
@@ -157,7 +158,11 @@ impl Node {
             let result = match tokio::time::timeout(inner.timing.request(), answer).await {
                 Ok(Some(Ok(result))) => return result,
                 Ok(_) => ApiError::Stopped.into(),
-                Err(_) => self.timed_out(start),
+                Err(_) => {
+                    let view = self.view();
+                    let led = view.is_live || view.lost > Some(start);
+                    leaders::timed_out(start, view.elected, led, inner.timing.election)
+                }
             };
             metrics::PROPOSALS_FAILED.inc();
             Err(result)
@@ -180,6 +185,33 @@ impl Node {
             Ok(None) => Err(ApiError::Stopped.into()),
             Err(_) => Err(ApiError::Timeout.into()),
         }
+    }
+
+    /// Sends a change to the leader, and returns once it is applied here. As in etcd, only the caller's deadline limits
+    /// the wait.
+    pub async fn change_members(&self, mut change: MemberChange) -> Result<(), Error> {
+        let own = self.identity().member_id;
+        change.skip_strict_check = !self.0.changes.rules.strict;
+        tokio::select! {
+            biased;
+            made = self.0.changes.make_change(self, &change) => made?,
+            () = self.removed() => match &change.change {
+                // This member asked for its own removal, which has succeeded. It does not receive the log entry that
+                // removes it.
+                Some(Change::Remove(request)) if request.id == own => {}
+                _ => return Err(ApiError::Stopped.into()),
+            },
+            () = self.stopped() => return Err(ApiError::Stopped.into()),
+        }
+        if let Some((kind, id)) = members::conf_change(&change) {
+            info!(
+                "local-member-id" = format!("{own:x}"),
+                "raft-conf-change" = kind,
+                "raft-conf-change-node-id" = format!("{id:x}"),
+                "applied a configuration change through raft"
+            );
+        }
+        Ok(())
     }
 
     /// Returns once a linearizable read may be served from this member.

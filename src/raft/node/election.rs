@@ -186,7 +186,7 @@ impl Node {
         };
         tokio::time::sleep(DELAY_PER_RANK * before).await;
         let vote = self.vote();
-        if !vote.is_committed() || *vote.leader_id().node_id() != gone || self.is_slow() {
+        if !vote.is_committed() || *vote.leader_id().node_id() != gone || self.stalls().is_slow() {
             return;
         }
         info!(

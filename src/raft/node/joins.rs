@@ -18,6 +18,9 @@ use kv_state::v2::store::auth_path;
 use tracing::{info, warn};
 
 use super::Node;
+use super::members::{
+    MemberChanges, append_change, append_members, has_fit_majority, has_run, responds,
+};
 use crate::log::entry::Peer;
 
 /// How far a joiner's clock may be off. No drift explains an hour, and certificates and the history depend on the time.
@@ -29,45 +32,50 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(300);
 const FOUNDS_ALONE: &str = "the first member would found a second, empty cluster if it lost its disk. Restart that member \
     with --join and the addresses of all members, and without --initial-cluster";
 
-impl Node {
+impl MemberChanges {
     /// Adds the joiner `id`, or returns the obstacle. Fails unless this member leads.
-    pub(super) async fn lead_join(&self, id: u64, join: &Join) -> Result<Joined, Error> {
-        if !self.is_leader() {
+    pub(super) async fn lead_join(
+        &self,
+        node: &Node,
+        id: u64,
+        join: &Join,
+    ) -> Result<Joined, Error> {
+        if !node.is_leader() {
             return Err(ApiError::NoLeader.into());
         }
-        let obstacle = self.add_joiner(id, join).await.err();
+        let obstacle = self.add_joiner(node, id, join).await.err();
         Ok(Joined { obstacle })
     }
 
-    async fn add_joiner(&self, id: u64, join: &Join) -> Result<(), Obstacle> {
+    async fn add_joiner(&self, node: &Node, id: u64, join: &Join) -> Result<(), Obstacle> {
         // The response to an earlier request was lost.
-        if self.cluster().member(id).is_some() {
+        if node.cluster().member(id).is_some() {
             return Ok(());
         }
-        if self.rules().founds_alone {
+        if self.rules.founds_alone {
             return Err(Obstacle::Rejected(FOUNDS_ALONE.into()));
         }
-        self.check_clock(join)?;
+        check_clock(node, join)?;
         // An address that does not answer must not delay other changes, so check it without the permit.
-        let reached = self.reach(id, join).await;
-        let _one_at_a_time = self.changing().acquire().await.expect("never closed");
+        let reached = reach(node, id, join).await;
+        let _one_at_a_time = self.changing.acquire().await.expect("never closed");
         // A member may have crashed since its last regular ping.
-        self.ping_active_members().await;
-        let (log_id, effective) = self.effective();
-        let is_applied = self.state().index() >= log_id.map_or(0, |id| id.index());
-        let cluster = self.machine().cluster.clone();
+        node.ping_active_members().await;
+        let (log_id, effective) = node.effective();
+        let is_applied = node.state().index() >= log_id.map_or(0, |id| id.index());
+        let cluster = node.machine().cluster.clone();
         if !is_applied || cluster.check_new(id).is_err() {
             let reason = "another change of members is in progress";
             return Err(Obstacle::Wait(reason.into()));
         }
-        let former = self.predecessor(&cluster, join)?;
+        let former = predecessor(node, &cluster, join)?;
         // A known address is one that the operator has chosen, and the joiner proves that no other process runs there.
         // Only one of its URLs has to answer, so all must be known.
         let is_known_address = former.is_some_and(|former| {
             let mut urls = join.peer_urls.iter();
             urls.all(|url| former.peer_ur_ls.contains(url))
         });
-        if !is_known_address && self.distrusts_peers() {
+        if !is_known_address && self.distrusts_peers(node) {
             return Err(Obstacle::Rejected(format!(
                 "the peer port cannot tell a member from a client, so anyone could copy the data with --join. First run \
                  \"kv member add {} --peer-urls={}\", or give the members a cluster key or --peer-cert-allowed-cn",
@@ -77,9 +85,9 @@ impl Node {
         }
         reached?;
         if let Some(former) = former.filter(|_| !is_known_address) {
-            self.check_silence(former)?;
+            self.check_silence(node, former)?;
         }
-        if !self.has_fit_majority() {
+        if !has_fit_majority(node) {
             let reason = "no quorum: a majority of the members must run and be healthy";
             return Err(Obstacle::Wait(reason.into()));
         }
@@ -94,7 +102,7 @@ impl Node {
             joins: former.is_none_or(|former| !former.is_learner),
         };
         nodes.insert(id, joiner);
-        let appended = self.append_members(log_id, voters, nodes).await;
+        let appended = append_members(node, log_id, voters, nodes).await;
         appended.map_err(|error| Obstacle::Wait(error.to_string()))?;
         info!(
             name = join.name,
@@ -107,67 +115,9 @@ impl Node {
         Ok(())
     }
 
-    fn check_clock(&self, join: &Join) -> Result<(), Obstacle> {
-        let difference = self.clock().wall_ms().abs_diff(join.wall_time_ms);
-        let difference = Duration::from_secs(difference / 1000);
-        if difference <= MAX_CLOCK_DIFFERENCE {
-            return Ok(());
-        }
-        Err(Obstacle::Rejected(format!(
-            "the clock of this machine differs from the leader's by {}; correct the wrong one",
-            format_duration(difference)
-        )))
-    }
-
-    /// Checks that the joiner responds at its peer URLs. A new host name may resolve only later, so the joiner waits.
-    async fn reach(&self, id: u64, join: &Join) -> Result<(), Obstacle> {
-        self.links().learn(id, &join.peer_urls);
-        // No member has the sender's ID `!id`, because `id` is random.
-        let reason = match self.links().member_at_address(id, !id).await {
-            Ok(there) if there == id => return Ok(()),
-            Ok(there) => format!("member {there:x} answers there"),
-            Err(error) => error.to_string(),
-        };
-        Err(Obstacle::Wait(format!(
-            "the leader cannot reach this member at {}: {reason}; check --host or --initial-advertise-peer-urls, DNS \
-             and the firewall",
-            join.peer_urls.join(",")
-        )))
-    }
-
-    /// Returns the member that the joiner replaces: the one with its name, or one at its address that has no name yet.
-    fn predecessor<'c>(
-        &self,
-        cluster: &'c Cluster,
-        join: &Join,
-    ) -> Result<Option<&'c Member>, Obstacle> {
-        let at_address = cluster.members().find(|old| shares_address(old, join));
-        // etcd allows several members with one name.
-        let named = cluster.members().filter(|old| old.name == join.name);
-        let named = named.max_by_key(|old| self.responds(old.id));
-        let is_reserved = at_address.is_some_and(|old| old.name.is_empty());
-        let running = named.filter(|old| is_reserved && self.responds(old.id));
-        match running.or(at_address).or(named) {
-            Some(old) if !old.name.is_empty() && old.name != join.name => {
-                Err(Obstacle::Rejected(format!(
-                    "the address {} is in use by member {:?}; advertise another one, or take that name to replace it",
-                    old.peer_ur_ls.join(","),
-                    old.name
-                )))
-            }
-            Some(old) if self.responds(old.id) => Err(Obstacle::Rejected(format!(
-                "the name {:?} is in use by the running member at {}; choose another --name, or stop that member to \
-                 replace it",
-                join.name,
-                old.peer_ur_ls.join(",")
-            ))),
-            former => Ok(former),
-        }
-    }
-
     /// Returns true if clients need credentials, and a client could also pass the checks of the peer port.
-    fn distrusts_peers(&self) -> bool {
-        let (rules, machine) = (self.rules(), self.machine());
+    fn distrusts_peers(&self, node: &Node) -> bool {
+        let (rules, machine) = (self.rules, node.machine());
         let has_v2_users = machine.v2.read(&auth_path("enabled")) == Some("true");
         !rules.verifies_peers
             && (rules.verifies_clients || machine.auth.is_enabled() || has_v2_users)
@@ -175,20 +125,24 @@ impl Node {
 
     /// Fails if a request of a member without data would take a vote, and its sender may be a client. The sender must
     /// then answer at the address of that member.
-    pub(super) async fn check_sender(&self, change: &MemberChange) -> Result<(), Error> {
+    pub(super) async fn check_sender(
+        &self,
+        node: &Node,
+        change: &MemberChange,
+    ) -> Result<(), Error> {
         let (id, wanted) = match change.change {
-            Some(Change::Replace(id)) if self.cluster().member(id).is_some() => {
+            Some(Change::Replace(id)) if node.cluster().member(id).is_some() => {
                 (id, Some(change.new_id))
             }
-            Some(Change::Begin(id)) if self.has_vote(id) && !self.has_run(id) => (id, None),
+            Some(Change::Begin(id)) if node.has_vote(id) && !has_run(node, id) => (id, None),
             _ => return Ok(()),
         };
-        if !self.distrusts_peers() {
+        if !self.distrusts_peers(node) {
             return Ok(());
         }
-        match self
+        match node
             .links()
-            .member_at_address(id, self.identity().member_id)
+            .member_at_address(id, node.identity().member_id)
             .await
         {
             Ok(there) if wanted.is_none_or(|wanted| wanted == there) => Ok(()),
@@ -196,9 +150,9 @@ impl Node {
         }
     }
 
-    fn check_silence(&self, former: &Member) -> Result<(), Obstacle> {
-        let needed = self.rules().replace_after;
-        if self.peers().silence(former.id, self.clock().uptime()) >= needed {
+    fn check_silence(&self, node: &Node, former: &Member) -> Result<(), Obstacle> {
+        let needed = self.rules.replace_after;
+        if node.peers().silence(former.id, node.clock().uptime()) >= needed {
             return Ok(());
         }
         Err(Obstacle::Wait(format!(
@@ -211,17 +165,17 @@ impl Node {
 
     /// On the leader, removes a joiner that went silent before its promotion. Never removes a voter, or a member that
     /// the operator has added: the membership has no name for that.
-    pub(super) async fn remove_abandoned_joiner(&self) {
-        if !self.is_leader() {
+    pub(super) async fn remove_abandoned_joiner(&self, node: &Node) {
+        if !node.is_leader() {
             return;
         }
-        let Ok(_one_at_a_time) = self.changing().try_acquire() else {
+        let Ok(_one_at_a_time) = self.changing.try_acquire() else {
             return;
         };
-        let ((_, effective), now) = (self.effective(), self.clock().uptime());
+        let ((_, effective), now) = (node.effective(), node.clock().uptime());
         let abandoned = effective.nodes().find(|(id, peer)| {
-            let is_joiner = peer.joins && !peer.name.is_empty() && !self.has_vote(**id);
-            is_joiner && self.peers().silence(**id, now) >= ABANDONED_AFTER
+            let is_joiner = peer.joins && !peer.name.is_empty() && !node.has_vote(**id);
+            is_joiner && node.peers().silence(**id, now) >= ABANDONED_AFTER
         });
         let Some((&id, peer)) = abandoned else {
             return;
@@ -230,7 +184,7 @@ impl Node {
             change: Some(Change::Remove(MemberRemoveRequest { id })),
             ..MemberChange::default()
         };
-        if self.append_change(&removal).await.is_ok() {
+        if append_change(node, &removal).await.is_ok() {
             warn!(
                 name = peer.name,
                 "peer-urls" = peer.peer_urls.join(","),
@@ -238,6 +192,64 @@ impl Node {
                 "removed a member that went silent before it had joined; start it again with an empty data directory"
             );
         }
+    }
+}
+
+fn check_clock(node: &Node, join: &Join) -> Result<(), Obstacle> {
+    let difference = node.clock().wall_ms().abs_diff(join.wall_time_ms);
+    let difference = Duration::from_secs(difference / 1000);
+    if difference <= MAX_CLOCK_DIFFERENCE {
+        return Ok(());
+    }
+    Err(Obstacle::Rejected(format!(
+        "the clock of this machine differs from the leader's by {}; correct the wrong one",
+        format_duration(difference)
+    )))
+}
+
+/// Checks that the joiner responds at its peer URLs. A new host name may resolve only later, so the joiner waits.
+async fn reach(node: &Node, id: u64, join: &Join) -> Result<(), Obstacle> {
+    node.links().learn(id, &join.peer_urls);
+    // No member has the sender's ID `!id`, because `id` is random.
+    let reason = match node.links().member_at_address(id, !id).await {
+        Ok(there) if there == id => return Ok(()),
+        Ok(there) => format!("member {there:x} answers there"),
+        Err(error) => error.to_string(),
+    };
+    Err(Obstacle::Wait(format!(
+        "the leader cannot reach this member at {}: {reason}; check --host or --initial-advertise-peer-urls, DNS \
+         and the firewall",
+        join.peer_urls.join(",")
+    )))
+}
+
+/// Returns the member that the joiner replaces: the one with its name, or one at its address that has no name yet.
+fn predecessor<'c>(
+    node: &Node,
+    cluster: &'c Cluster,
+    join: &Join,
+) -> Result<Option<&'c Member>, Obstacle> {
+    let at_address = cluster.members().find(|old| shares_address(old, join));
+    // etcd allows several members with one name.
+    let named = cluster.members().filter(|old| old.name == join.name);
+    let named = named.max_by_key(|old| responds(node, old.id));
+    let is_reserved = at_address.is_some_and(|old| old.name.is_empty());
+    let running = named.filter(|old| is_reserved && responds(node, old.id));
+    match running.or(at_address).or(named) {
+        Some(old) if !old.name.is_empty() && old.name != join.name => {
+            Err(Obstacle::Rejected(format!(
+                "the address {} is in use by member {:?}; advertise another one, or take that name to replace it",
+                old.peer_ur_ls.join(","),
+                old.name
+            )))
+        }
+        Some(old) if responds(node, old.id) => Err(Obstacle::Rejected(format!(
+            "the name {:?} is in use by the running member at {}; choose another --name, or stop that member to \
+             replace it",
+            join.name,
+            old.peer_ur_ls.join(",")
+        ))),
+        former => Ok(former),
     }
 }
 

@@ -12,157 +12,153 @@ use super::Node;
 use crate::log::entry::Types;
 use crate::role::Leadership;
 
-impl Node {
-    /// Publishes the view until openraft stops. Then stops the process, unless this is a shutdown. Runs on the consensus
-    /// thread, so the view is current while the main thread is busy.
-    pub(super) async fn publish_leader(self) {
-        let (mut changes, reports) = (self.raft().server_metrics(), self.raft().metrics());
-        let mut had_others = None;
-        loop {
-            let has_others = {
-                let report = reports.borrow_watched();
-                let update = |view: &mut Leadership| {
-                    let next = self.next_view(*view, &report);
-                    std::mem::replace(view, next) != next
-                };
-                self.0.role.view.send_if_modified(update);
-                report.membership_config.nodes().count() > 1
-                    || report.committed_membership_config.nodes().count() > 1
+/// Publishes the view until openraft stops. Then stops the process, unless this is a shutdown. Runs on the consensus
+/// thread, so the view is current while the main thread is busy.
+pub(super) async fn publish_leader(node: Node) {
+    let (mut changes, reports) = (node.raft().server_metrics(), node.raft().metrics());
+    let mut had_others = None;
+    loop {
+        let has_others = {
+            let report = reports.borrow_watched();
+            let update = |view: &mut Leadership| {
+                let next = next_view(&node, *view, &report);
+                std::mem::replace(view, next) != next
             };
-            // An idle member without others needs no timer.
-            if had_others.replace(has_others) != Some(has_others) {
-                self.raft().runtime_config().heartbeat(has_others);
-            }
-            tokio::select! {
-                changed = changes.changed() => if changed.is_err() {
-                    break;
-                },
-                // openraft does not report silence, so poll for it.
-                () = self.wait_one_heartbeat(), if has_others || !self.leads() => {}
-            }
+            node.0.role.view.send_if_modified(update);
+            report.membership_config.nodes().count() > 1
+                || report.committed_membership_config.nodes().count() > 1
+        };
+        // An idle member without others needs no timer.
+        if had_others.replace(has_others) != Some(has_others) {
+            node.raft().runtime_config().heartbeat(has_others);
         }
-        if !self.0.tasks.stop.is_cancelled() {
-            let state = reports.borrow_watched().running_state.clone();
-            let reason = state
-                .err()
-                .map_or("the task has ended".into(), |fatal| fatal.to_string());
-            self.end(&Fault::Stopped(format!("consensus stopped: {reason}")));
+        tokio::select! {
+            changed = changes.changed() => if changed.is_err() {
+                break;
+            },
+            // openraft does not report silence, so poll for it.
+            () = wait_one_heartbeat(&node), if has_others || !node.leads() => {}
         }
     }
-
-    /// Sleeps for a heartbeat interval. Logs etcd's warning if this thread, which sends the heartbeats, wakes up late.
-    async fn wait_one_heartbeat(&self) {
-        let heartbeat = self.timing().heartbeat;
-        let due = self.clock().uptime() + heartbeat;
-        tokio::time::sleep(heartbeat).await;
-        let delay = self.clock().uptime().saturating_sub(due);
-        if delay > 2 * heartbeat && self.leads() {
-            metrics::HEARTBEAT_FAILURES.inc();
-            warn!(
-                "heartbeat-interval" = %text::format_duration(heartbeat),
-                "exceeded-duration" = %text::format_duration(delay),
-                "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
-            );
-        }
+    if !node.0.tasks.stop.is_cancelled() {
+        let state = reports.borrow_watched().running_state.clone();
+        let reason = state
+            .err()
+            .map_or("the task has ended".into(), |fatal| fatal.to_string());
+        node.end(&Fault::Stopped(format!("consensus stopped: {reason}")));
     }
+}
 
-    fn next_view(&self, before: Leadership, report: &RaftMetrics<Types>) -> Leadership {
-        let (own, now) = (self.identity().member_id, self.clock().uptime());
-        let election = self.timing().election;
-        let is_recent = |at: Uptime| now.saturating_sub(at) < election;
-        let contact = *self.0.role.contact.lock();
-        let sender = contact.filter(|(_, at)| is_recent(*at)).map(|(id, _)| id);
-        let leader = match sender {
-            // openraft reports a new leader only after it has saved the term.
-            Some(sender) if self.disk_hangs() => sender,
-            _ if report.state == ServerState::Leader => own,
-            _ => report.current_leader.filter(|id| *id != own).unwrap_or(0),
+/// Sleeps for a heartbeat interval. Logs etcd's warning if this thread, which sends the heartbeats, wakes up late.
+async fn wait_one_heartbeat(node: &Node) {
+    let heartbeat = node.timing().heartbeat;
+    let due = node.clock().uptime() + heartbeat;
+    tokio::time::sleep(heartbeat).await;
+    let delay = node.clock().uptime().saturating_sub(due);
+    if delay > 2 * heartbeat && node.leads() {
+        metrics::HEARTBEAT_FAILURES.inc();
+        warn!(
+            "heartbeat-interval" = %text::format_duration(heartbeat),
+            "exceeded-duration" = %text::format_duration(delay),
+            "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
+        );
+    }
+}
+
+fn next_view(node: &Node, before: Leadership, report: &RaftMetrics<Types>) -> Leadership {
+    let (own, now) = (node.identity().member_id, node.clock().uptime());
+    let election = node.timing().election;
+    let is_recent = |at: Uptime| now.saturating_sub(at) < election;
+    let contact = *node.0.role.contact.lock();
+    let sender = contact.filter(|(_, at)| is_recent(*at)).map(|(id, _)| id);
+    let leader = match sender {
+        // openraft reports a new leader only after it has saved the term.
+        Some(sender) if node.disk_hangs() => sender,
+        _ if report.state == ServerState::Leader => own,
+        _ => report.current_leader.filter(|id| *id != own).unwrap_or(0),
+    };
+    let mut view = Leadership {
+        term: report.current_term,
+        leader,
+        leads: leader == own,
+        ..before
+    };
+    if (view.term, leader) != (before.term, before.leader) {
+        view.elected = (leader != 0).then_some(now);
+        metrics::HAS_LEADER.set(i64::from(leader != 0));
+    }
+    if leader != before.leader && leader != 0 {
+        metrics::LEADER_CHANGES.inc();
+        info!(
+            local_member_id = format!("{own:x}"),
+            leader = format!("{leader:x}"),
+            term = view.term,
+            "elected leader"
+        );
+    }
+    view.is_live = if view.leads {
+        let acked = report.last_quorum_acked;
+        acked.is_some_and(|at| at.elapsed() < election)
+            || view.elected.is_some_and(is_recent)
+            || report.membership_config.voter_ids().eq([own])
+    } else {
+        sender == Some(leader)
+    };
+    if before.is_live && !view.is_live {
+        view.lost = Some(now);
+    }
+    view.is_established &= view.live_term() == before.live_term();
+    view
+}
+
+/// Promotes the lessor while this member is the live leader.
+///
+/// In openraft, a leader without a quorum remains the leader, but clients cannot renew their leases. So the TTLs
+/// restart when the quorum returns, as with a new leader in etcd.
+pub(super) async fn time_leases_while_leading(node: Node) {
+    let (mut views, mut applied) = (node.leadership(), node.applied());
+    let own = format!("{:x}", node.identity().member_id);
+    loop {
+        let live_term = views.borrow_and_update().live_term();
+        let Some(term) = live_term else {
+            views.changed().await.ok();
+            continue;
         };
-        let mut view = Leadership {
-            term: report.current_term,
-            leader,
-            leads: leader == own,
-            ..before
-        };
-        if (view.term, leader) != (before.term, before.leader) {
-            view.elected = (leader != 0).then_some(now);
-            metrics::HAS_LEADER.set(i64::from(leader != 0));
+        // The entries in the log may revoke leases, and a lease must not be renewed just before it is revoked.
+        let last = node.log().last_index();
+        tokio::select! {
+            biased;
+            _ = views.changed() => continue,
+            _ = applied.wait_for(|applied| applied.term == term && applied.index >= last) => {}
         }
-        if leader != before.leader && leader != 0 {
-            metrics::LEADER_CHANGES.inc();
-            info!(
-                local_member_id = format!("{own:x}"),
-                leader = format!("{leader:x}"),
-                term = view.term,
-                "elected leader"
-            );
-        }
-        view.is_live = if view.leads {
-            let acked = report.last_quorum_acked;
-            acked.is_some_and(|at| at.elapsed() < election)
-                || view.elected.is_some_and(is_recent)
-                || report.membership_config.voter_ids().eq([own])
+        let (now, election) = (node.clock().uptime(), node.timing().election);
+        node.machine_mut().lessor.promote(now, election);
+        metrics::IS_LEADER.set(1);
+        let establish =
+            |view: &mut Leadership| view.is_established = view.live_term() == Some(term);
+        node.0.role.view.send_modify(establish);
+        info!(local_member_id = own, term, "became leader at term");
+
+        views.wait_for(|view| !view.is_established).await.ok();
+        node.machine_mut().lessor.demote();
+        metrics::IS_LEADER.set(0);
+        let message = if node.leads() {
+            "this leader has no quorum; leases do not expire until it has one"
         } else {
-            sender == Some(leader)
+            "lost leader"
         };
-        if before.is_live && !view.is_live {
-            view.lost = Some(now);
-        }
-        view.is_established &= view.live_term() == before.live_term();
-        view
-    }
-
-    /// Promotes the lessor while this member is the live leader.
-    ///
-    /// In openraft, a leader without a quorum remains the leader, but clients cannot renew their leases. So the TTLs
-    /// restart when the quorum returns, as with a new leader in etcd.
-    pub(super) async fn time_leases_while_leading(self) {
-        let (mut views, mut applied) = (self.leadership(), self.applied());
-        let own = format!("{:x}", self.identity().member_id);
-        loop {
-            let live_term = views.borrow_and_update().live_term();
-            let Some(term) = live_term else {
-                views.changed().await.ok();
-                continue;
-            };
-            // The entries in the log may revoke leases, and a lease must not be renewed just before it is revoked.
-            let last = self.log().last_index();
-            tokio::select! {
-                biased;
-                _ = views.changed() => continue,
-                _ = applied.wait_for(|applied| applied.term == term && applied.index >= last) => {}
-            }
-            let (now, election) = (self.clock().uptime(), self.timing().election);
-            self.machine_mut().lessor.promote(now, election);
-            metrics::IS_LEADER.set(1);
-            let establish =
-                |view: &mut Leadership| view.is_established = view.live_term() == Some(term);
-            self.0.role.view.send_modify(establish);
-            info!(local_member_id = own, term, "became leader at term");
-
-            views.wait_for(|view| !view.is_established).await.ok();
-            self.machine_mut().lessor.demote();
-            metrics::IS_LEADER.set(0);
-            let message = if self.leads() {
-                "this leader has no quorum; leases do not expire until it has one"
-            } else {
-                "lost leader"
-            };
-            info!(local_member_id = own, term = self.term(), "{message}");
-        }
-    }
-
-    /// Returns etcd's error for a proposal that timed out. The error depends on the state of the leader since `start`.
-    pub(super) fn timed_out(&self, start: Uptime) -> Error {
-        let view = self.view();
-        let led = view.is_live || view.lost > Some(start);
-        timed_out(start, view.elected, led, self.timing().election)
+        info!(local_member_id = own, term = node.term(), "{message}");
     }
 }
 
 /// Chooses etcd's error for a proposal that began at `start` and timed out. `led` is true if there was a leader at any
 /// time since `start`.
-fn timed_out(start: Uptime, elected: Option<Uptime>, led: bool, election: Duration) -> Error {
+pub(super) fn timed_out(
+    start: Uptime,
+    elected: Option<Uptime>,
+    led: bool,
+    election: Duration,
+) -> Error {
     if !led {
         // Without a leader, etcd blocks the proposal until its context expires.
         return Unlisted::ContextDeadline.into();

@@ -15,11 +15,13 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
+use tokio::sync::{Notify, Semaphore};
 use tracing::{info, warn};
 
 use super::Node;
 use crate::log::entry;
 use crate::log::entry::{Membership, Payload, Peer, Types};
+use crate::options::MembershipRules;
 use crate::peers::link::{Answer, Ask};
 use crate::peers::wire::Lane;
 use crate::role::Route;
@@ -34,45 +36,29 @@ const LATER: ApiError = ApiError::NoLeader;
 /// The error for a change that may or may not have been appended to the log.
 const UNKNOWN: ApiError = ApiError::LeaderChanged;
 
-type Effective = (Option<entry::LogId>, Membership);
+/// Checks and orders the membership changes.
+pub(super) struct MemberChanges {
+    pub(super) rules: MembershipRules,
+    /// One permit: the leader runs one membership change at a time, in FIFO order.
+    pub(super) changing: Semaphore,
+    /// Notified after each round of pings.
+    pub(super) pinged: Notify,
+}
 
-impl Node {
-    /// Sends a change to the leader, and returns once it is applied here. As in etcd, only the caller's deadline limits
-    /// the wait.
-    pub async fn change_members(&self, mut change: MemberChange) -> Result<(), Error> {
-        let own = self.identity().member_id;
-        change.skip_strict_check = !self.rules().strict;
-        tokio::select! {
-            biased;
-            made = self.make_change(&change) => made?,
-            () = self.removed() => match &change.change {
-                // This member asked for its own removal, which has succeeded. It does not receive the log entry that
-                // removes it.
-                Some(Change::Remove(request)) if request.id == own => {}
-                _ => return Err(ApiError::Stopped.into()),
-            },
-            () = self.stopped() => return Err(ApiError::Stopped.into()),
-        }
-        if let Some((kind, id)) = conf_change(&change) {
-            info!(
-                "local-member-id" = format!("{own:x}"),
-                "raft-conf-change" = kind,
-                "raft-conf-change-node-id" = format!("{id:x}"),
-                "applied a configuration change through raft"
-            );
-        }
-        Ok(())
-    }
-
+impl MemberChanges {
     /// Retries a membership change until it is applied on this member, or rejected.
-    async fn make_change(&self, change: &MemberChange) -> Result<(), Error> {
-        let mut views = self.leadership();
+    pub(super) async fn make_change(
+        &self,
+        node: &Node,
+        change: &MemberChange,
+    ) -> Result<(), Error> {
+        let mut views = node.leadership();
         let mut unknown = false;
         loop {
             let to = views.borrow_and_update().route();
-            match self.try_change(to, change).await {
+            match self.try_change(node, to, change).await {
                 Ok(log_id) => {
-                    self.apply_until(log_id.index).await;
+                    node.apply_until(log_id.index).await;
                     return Ok(());
                 }
                 Err(Error::Api(LATER)) => {}
@@ -82,7 +68,7 @@ impl Node {
                 }
                 // The leader rejects this retry, because an earlier attempt with an unknown outcome has already made
                 // the change.
-                Err(_) if unknown && self.is_done(change).await => return Ok(()),
+                Err(_) if unknown && is_done(node, change).await => return Ok(()),
                 Err(error) => return Err(error),
             }
             tokio::select! {
@@ -92,14 +78,19 @@ impl Node {
         }
     }
 
-    async fn try_change(&self, to: Route, change: &MemberChange) -> Result<LogId, Error> {
+    async fn try_change(
+        &self,
+        node: &Node,
+        to: Route,
+        change: &MemberChange,
+    ) -> Result<LogId, Error> {
         let leader = match to {
-            Route::Here { .. } => return self.lead_change(change).await,
+            Route::Here { .. } => return self.lead_change(node, change).await,
             Route::To { leader, .. } => leader,
             Route::Nowhere => return Err(LATER.into()),
         };
-        let link = self.links().separate(leader, Lane::Control);
-        let mut views = self.leadership();
+        let link = node.links().separate(leader, Lane::Control);
+        let mut views = node.leadership();
         let answer = tokio::select! {
             biased;
             answer = link.ask(Ask::Change(change.clone())) => answer,
@@ -116,57 +107,46 @@ impl Node {
         Err(error.unwrap_or(UNKNOWN).into())
     }
 
-    /// Returns true if the change is already applied. Without a quorum, only this member's state counts.
-    async fn is_done(&self, change: &MemberChange) -> bool {
-        let _ = self.read_index().await;
-        let machine = self.machine();
-        let cluster = &machine.cluster;
-        match &change.change {
-            Some(Change::Add(_) | Change::Replace(_)) => cluster.member(change.new_id).is_some(),
-            Some(Change::Remove(request)) => cluster.is_removed(request.id),
-            Some(Change::Promote(request)) => cluster
-                .member(request.id)
-                .is_some_and(|member| !member.is_learner),
-            Some(Change::Update(_) | Change::Begin(_)) | None => false,
-        }
-    }
-
     /// Checks a change, and appends it to the log. Fails unless this member leads.
-    pub(crate) async fn lead_change(&self, change: &MemberChange) -> Result<LogId, Error> {
-        if !self.is_leader() {
+    pub(crate) async fn lead_change(
+        &self,
+        node: &Node,
+        change: &MemberChange,
+    ) -> Result<LogId, Error> {
+        if !node.is_leader() {
             return Err(LATER.into());
         }
-        self.check_sender(change).await?;
-        let _one_at_a_time = self.changing().acquire().await.expect("never closed");
+        self.check_sender(node, change).await?;
+        let _one_at_a_time = self.changing.acquire().await.expect("never closed");
         loop {
-            if !self.is_leader() {
+            if !node.is_leader() {
                 return Err(LATER.into());
             }
             if !change.skip_strict_check {
                 // A member may have crashed since its last regular ping.
-                self.ping_active_members().await;
+                node.ping_active_members().await;
             }
             // Wait until the newest membership in the log is applied. The change is validated against the applied
             // membership but built on the newest one, so the two must be equal. They can differ if the call for the
             // previous change was cancelled.
-            let newest = self.effective().0.map_or(0, |id| id.index());
-            let is_applied = self.0.state.index() >= newest;
-            self.check_change(change)?;
+            let newest = node.effective().0.map_or(0, |id| id.index());
+            let is_applied = node.0.state.index() >= newest;
+            self.check_change(node, change)?;
             if !is_applied {
                 tokio::time::sleep(CHANGE_RETRY_PAUSE).await;
                 continue;
             }
-            match self.append_change(change).await {
+            match append_change(node, change).await {
                 // Retry later: another membership change is not committed yet, or this leader has not committed any
                 // entry of its term.
                 Err(Error::Api(LATER)) => tokio::time::sleep(CHANGE_RETRY_PAUSE).await,
                 // Validate the change again: a message that the member sent before it lost its log may have arrived
                 // meanwhile.
                 Ok(log_id) if matches!(change.change, Some(Change::Begin(_))) => {
-                    return self.check_change(change).map(|()| log_id);
+                    return self.check_change(node, change).map(|()| log_id);
                 }
                 Ok(log_id) if let Some(Change::Remove(request)) = &change.change => {
-                    self.notify_removed(request.id).await;
+                    notify_removed(node, request.id).await;
                     return Ok(log_id);
                 }
                 done => return done,
@@ -174,39 +154,27 @@ impl Node {
         }
     }
 
-    /// Notifies a member of its removal, because it does not receive that entry. If the request fails, the member learns
-    /// of it from the response to its next ping. A leader that has removed itself stops once it has handed over.
-    async fn notify_removed(&self, id: u64) {
-        if id == self.identity().member_id {
-            return self.peers().changed.notify_one();
-        }
-        let link = self.links().to(id, Lane::Control);
-        let _ = link
-            .ask_within(Ask::Removed(Removed {}), self.timing().heartbeat)
-            .await;
-    }
-
     /// Validates a membership change in etcd's order: the checks of `--strict-reconfig-check` come first. As in etcd,
     /// the flag of the member that received the request applies. For a promotion, the leader's flag applies, because
     /// etcd forwards promotions to the leader.
-    pub(crate) fn check_change(&self, change: &MemberChange) -> Result<(), Error> {
-        let (rules, is_strict) = (self.rules(), !change.skip_strict_check);
+    pub(crate) fn check_change(&self, node: &Node, change: &MemberChange) -> Result<(), Error> {
+        let (rules, is_strict) = (self.rules, !change.skip_strict_check);
         // Call `connected` before locking the state machine, because `connected` takes the same lock.
-        let connected = self.connected();
-        let machine = self.machine();
+        let connected = connected(node);
+        let machine = node.machine();
         let cluster = &machine.cluster;
         match &change.change {
             Some(Change::Add(request)) => {
                 let (urls, learner) = (&request.peer_ur_ls, request.is_learner);
                 if is_strict {
-                    self.check_strict_add(cluster, urls, learner, connected)?;
+                    check_strict_add(node, cluster, urls, learner, connected)?;
                 }
                 cluster.check_add(change.new_id, urls, learner, rules.max_learners)?;
             }
             Some(Change::Remove(request)) => {
                 cluster.check_member(request.id)?;
                 if is_strict {
-                    self.check_strict_remove(cluster, request.id, connected)?;
+                    check_strict_remove(node, cluster, request.id, connected)?;
                 }
             }
             Some(Change::Update(request)) => {
@@ -214,8 +182,8 @@ impl Node {
             }
             Some(Change::Promote(request)) => {
                 cluster.check_member(request.id)?;
-                let itself = request.id == self.identity().member_id;
-                if !itself && !self.has_caught_up(request.id) {
+                let itself = request.id == node.identity().member_id;
+                if !itself && !has_caught_up(node, request.id) {
                     warn!(
                         "learner-id" = format!("{:x}", request.id),
                         "rejecting promote learner: learner is not ready"
@@ -230,13 +198,13 @@ impl Node {
             Some(Change::Replace(id)) => {
                 cluster.check_member(*id)?;
                 cluster.check_new(change.new_id)?;
-                if !self.can_replace(*id) {
+                if !can_replace(node, *id) {
                     return Err(ApiError::Unhealthy.into());
                 }
             }
             Some(Change::Begin(id)) => {
                 cluster.check_member(*id)?;
-                if cluster.has_started(*id) || self.has_responded(*id) {
+                if cluster.has_started(*id) || has_responded(node, *id) {
                     return Err(ApiError::MemberExist.into());
                 }
             }
@@ -245,247 +213,26 @@ impl Node {
         Ok(())
     }
 
-    /// Fails if adding a member would endanger the quorum. `connected` is the number of voters with a healthy link.
-    fn check_strict_add(
-        &self,
-        cluster: &Cluster,
-        urls: &[String],
-        learner: bool,
-        connected: usize,
-    ) -> Result<(), Error> {
-        let own = format!("{:x}", self.identity().member_id);
-        let safe = cluster.strict_add(learner, connected);
-        safe.inspect_err(|error| {
-            warn!(
-                "local-member-id" = own,
-                "requested-member-add" = urls.join(","),
-                error = %error,
-                "rejecting member add request; {}",
-                quorum_risk(*error, "majority")
-            );
-        })?;
-        Ok(())
-    }
-
-    /// Fails if removing member `id` would endanger the quorum.
-    fn check_strict_remove(
-        &self,
-        cluster: &Cluster,
-        id: u64,
-        connected: usize,
-    ) -> Result<(), Error> {
-        let own = format!("{:x}", self.identity().member_id);
-        let linked = self.responds(id);
-        let mut safe = cluster.strict_remove(id, linked, connected);
-        if safe.is_ok() && linked && self.is_needed_for_quorum(id) {
-            safe = Err(ApiError::Unhealthy);
-        }
-        safe.inspect_err(|error| {
-            warn!(
-                "local-member-id" = own,
-                "requested-member-remove-id" = format!("{id:x}"),
-                error = %error,
-                "rejecting member remove request; {}",
-                quorum_risk(*error, "all")
-            );
-        })?;
-        Ok(())
-    }
-
-    /// Returns true if the member does not respond, and a majority of the voters is fit. A member that responds has not
-    /// lost its data. The majority is needed because the new membership takes effect as soon as it is appended, and
-    /// must then be committed.
-    fn can_replace(&self, id: u64) -> bool {
-        !self.responds(id) && self.has_fit_majority()
-    }
-
-    /// Returns true if a majority of the voters would commit the next entry soon.
-    pub(super) fn has_fit_majority(&self) -> bool {
-        let voters: Vec<u64> = self.raft().voter_ids().collect();
-        let fit = voters.iter().filter(|id| self.takes_entries(**id));
-        fit.count() > voters.len() / 2
-    }
-
-    /// Returns true if `id` votes, and no majority of the other Raft voters can take the next entry. etcd's check is
-    /// not enough: it also counts members that lag far behind, have a full disk, or are still joining.
-    fn is_needed_for_quorum(&self, id: u64) -> bool {
-        let (removed, others): (Vec<_>, Vec<_>) =
-            self.raft().voter_ids().partition(|voter| *voter == id);
-        let able = others.iter().filter(|id| self.takes_entries(**id));
-        !removed.is_empty() && able.count() <= others.len() / 2
-    }
-
-    /// Returns true for this member, and for a member that responds to pings.
-    pub(super) fn responds(&self, id: u64) -> bool {
-        id == self.identity().member_id || self.peers().is_active(id)
-    }
-
-    /// Counts the voters with a healthy link, including this member.
-    fn connected(&self) -> usize {
-        let (own, now) = (self.identity().member_id, self.clock().uptime());
-        let machine = self.machine();
-        let healthy = |id: u64| id == own || self.peers().is_settled(id, now);
-        let voters = machine.cluster.voters();
-        voters.filter(|voter| healthy(voter.id)).count()
-    }
-
-    /// Returns true if a learner may be promoted. etcd requires only 90% of the leader's log. But the quorum may need
-    /// the new voter at once, and a tenth of an old log can be a whole snapshot.
-    fn has_caught_up(&self, id: u64) -> bool {
-        let (matched, last) = (self.matched(id).unwrap_or(0), self.log().last_index());
-        matched > 0 && matched * 10 >= last * 9 && self.takes_entries(id)
-    }
-
-    /// Returns true if a quorum that needs this member would commit the next entry soon.
-    fn takes_entries(&self, id: u64) -> bool {
-        let matched = self.matched(id).unwrap_or(0);
-        id == self.identity().member_id || self.peers().is_fit(id) && self.is_near_log_end(matched)
-    }
-
-    /// Returns the match index of a member. `None` if it is unknown, or this member does not lead.
-    fn matched(&self, id: u64) -> Option<u64> {
-        let metrics = self.raft().data_metrics();
-        let metrics = metrics.borrow_watched();
-        metrics
-            .replication
-            .as_ref()?
-            .get(&id)?
-            .map(|last| last.index())
-    }
-
-    /// Returns true if the member has served clients, or has responded to this process.
-    pub(super) fn has_run(&self, id: u64) -> bool {
-        self.cluster().has_started(id) || self.has_responded(id)
-    }
-
-    /// Returns true if the member has ever responded to a ping from this process, or accepted an entry from it.
-    fn has_responded(&self, id: u64) -> bool {
-        self.matched(id).is_some() || self.peers().version(id).is_some()
-    }
-
-    /// Returns the newest membership in the log, committed or not, and its log ID.
-    pub(super) fn effective(&self) -> Effective {
-        let metrics = self.raft().server_metrics();
-        let metrics = metrics.borrow_watched();
-        let stored = &metrics.membership_config;
-        (*stored.log_id(), stored.membership().clone())
-    }
-
-    pub(super) async fn append_change(&self, change: &MemberChange) -> Result<LogId, Error> {
-        let (log_id, effective) = self.effective();
-        let mut voters: BTreeSet<u64> = effective.voter_ids().collect();
-        let mut nodes: BTreeMap<u64, Peer> = effective
-            .nodes()
-            .map(|(id, peer)| (*id, peer.clone()))
-            .collect();
-        match &change.change {
-            Some(Change::Add(request)) => {
-                let mut peer_urls = request.peer_ur_ls.clone();
-                peer_urls.sort();
-                let peer = Peer {
-                    peer_urls,
-                    name: String::new(),
-                    joins: !request.is_learner,
-                };
-                nodes.insert(change.new_id, peer);
-            }
-            Some(Change::Remove(request)) => {
-                voters.remove(&request.id);
-                nodes.remove(&request.id);
-            }
-            Some(Change::Promote(request)) => {
-                voters.insert(request.id);
-            }
-            Some(Change::Update(request)) => {
-                let Some(mut peer) = nodes.remove(&request.id) else {
-                    return Err(ApiError::MemberNotFound.into());
-                };
-                peer.peer_urls = request.peer_ur_ls.clone();
-                return self.set_peer(request.id, peer).await;
-            }
-            Some(Change::Replace(id)) => {
-                let Some(mut peer) = nodes.remove(id) else {
-                    // The member is in the applied state but not in the newest membership, so its removal is already in
-                    // the log.
-                    return Err(LATER.into());
-                };
-                peer.joins |= voters.remove(id);
-                peer.name.clear();
-                nodes.insert(change.new_id, peer);
-            }
-            Some(Change::Begin(id)) => {
-                let joins = nodes.get(id).is_some_and(|peer| peer.joins);
-                if voters.remove(id) && !joins {
-                    // openraft cannot change a member's data and the set of voters in one step. So update the member's
-                    // data now, and return `LATER`: the caller's retry then updates the voters.
-                    let mut peer = nodes[id].clone();
-                    peer.joins = true;
-                    peer.name.clear();
-                    self.set_peer(*id, peer).await?;
-                    return Err(LATER.into());
-                }
-            }
-            None => return Err(ApiError::MemberNotFound.into()),
-        }
-        self.append_members(log_id, voters, nodes).await
-    }
-
-    /// Appends a membership, unless the newest one is no longer that of `log_id`.
-    pub(super) async fn append_members(
-        &self,
-        log_id: Option<entry::LogId>,
-        voters: BTreeSet<u64>,
-        nodes: BTreeMap<u64, Peer>,
-    ) -> Result<LogId, Error> {
-        let membership = Membership::new(vec![voters], nodes).map_err(|error| {
-            warn!(error = %error, "rejecting member change: the new membership is invalid");
-            ApiError::MemberNotFound
-        })?;
-        let unchanged = Precondition::LastMembershipLogId {
-            last_membership_log_id: log_id,
-        };
-        let written = self
-            .raft()
-            .append_membership(membership, Payload::default(), [unchanged])
-            .await;
-        read_outcome(written.map(|response| response.log_id))
-    }
-
-    async fn set_peer(&self, id: u64, peer: Peer) -> Result<LogId, Error> {
-        let set = ChangeMembers::SetNodes(BTreeMap::from([(id, peer)]));
-        let written = self.raft().change_membership(set, true).await;
-        read_outcome(written.map(|response| response.log_id))
-    }
-
-    /// While this member leads, promotes added members to voters once they have caught up, and removes abandoned joiners.
-    pub(super) async fn promote_added_members(self) {
-        loop {
-            self.0.pinged.notified().await;
-            self.promote_added_member().await;
-            self.remove_abandoned_joiner().await;
-        }
-    }
-
-    async fn promote_added_member(&self) {
-        if !self.is_leader() {
+    async fn promote_added_member(&self, node: &Node) {
+        if !node.is_leader() {
             return;
         }
-        let Ok(_one_at_a_time) = self.changing().try_acquire() else {
+        let Ok(_one_at_a_time) = self.changing.try_acquire() else {
             return;
         };
-        let (_, effective) = self.effective();
+        let (_, effective) = node.effective();
         let joining = effective
             .nodes()
-            .find(|(id, peer)| peer.joins && !self.has_vote(**id) && self.has_caught_up(**id));
+            .find(|(id, peer)| peer.joins && !node.has_vote(**id) && has_caught_up(node, **id));
         let Some((&id, peer)) = joining else {
             return;
         };
-        self.ping_active_members().await;
+        node.ping_active_members().await;
         let promotion = MemberChange {
             change: Some(Change::Promote(MemberPromoteRequest { id })),
             ..MemberChange::default()
         };
-        if self.takes_entries(id) && self.append_change(&promotion).await.is_ok() {
+        if takes_entries(node, id) && append_change(node, &promotion).await.is_ok() {
             info!(
                 "added-peer-id" = format!("{id:x}"),
                 name = peer.name,
@@ -494,6 +241,247 @@ impl Node {
             );
         }
     }
+}
+
+/// While this member leads, promotes added members to voters once they have caught up, and removes abandoned joiners.
+pub(super) async fn promote_added(node: Node) {
+    let changes = &node.0.changes;
+    loop {
+        changes.pinged.notified().await;
+        changes.promote_added_member(&node).await;
+        changes.remove_abandoned_joiner(&node).await;
+    }
+}
+
+/// Returns true if the change is already applied. Without a quorum, only this member's state counts.
+async fn is_done(node: &Node, change: &MemberChange) -> bool {
+    let _ = node.read_index().await;
+    let machine = node.machine();
+    let cluster = &machine.cluster;
+    match &change.change {
+        Some(Change::Add(_) | Change::Replace(_)) => cluster.member(change.new_id).is_some(),
+        Some(Change::Remove(request)) => cluster.is_removed(request.id),
+        Some(Change::Promote(request)) => cluster
+            .member(request.id)
+            .is_some_and(|member| !member.is_learner),
+        Some(Change::Update(_) | Change::Begin(_)) | None => false,
+    }
+}
+
+/// Notifies a member of its removal, because it does not receive that entry. If the request fails, the member learns
+/// of it from the response to its next ping. A leader that has removed itself stops once it has handed over.
+async fn notify_removed(node: &Node, id: u64) {
+    if id == node.identity().member_id {
+        return node.peers().changed.notify_one();
+    }
+    let link = node.links().to(id, Lane::Control);
+    let _ = link
+        .ask_within(Ask::Removed(Removed {}), node.timing().heartbeat)
+        .await;
+}
+
+/// Fails if adding a member would endanger the quorum. `connected` is the number of voters with a healthy link.
+fn check_strict_add(
+    node: &Node,
+    cluster: &Cluster,
+    urls: &[String],
+    learner: bool,
+    connected: usize,
+) -> Result<(), Error> {
+    let own = format!("{:x}", node.identity().member_id);
+    let safe = cluster.strict_add(learner, connected);
+    safe.inspect_err(|error| {
+        warn!(
+            "local-member-id" = own,
+            "requested-member-add" = urls.join(","),
+            error = %error,
+            "rejecting member add request; {}",
+            quorum_risk(*error, "majority")
+        );
+    })?;
+    Ok(())
+}
+
+/// Fails if removing member `id` would endanger the quorum.
+fn check_strict_remove(
+    node: &Node,
+    cluster: &Cluster,
+    id: u64,
+    connected: usize,
+) -> Result<(), Error> {
+    let own = format!("{:x}", node.identity().member_id);
+    let linked = responds(node, id);
+    let mut safe = cluster.strict_remove(id, linked, connected);
+    if safe.is_ok() && linked && is_needed_for_quorum(node, id) {
+        safe = Err(ApiError::Unhealthy);
+    }
+    safe.inspect_err(|error| {
+        warn!(
+            "local-member-id" = own,
+            "requested-member-remove-id" = format!("{id:x}"),
+            error = %error,
+            "rejecting member remove request; {}",
+            quorum_risk(*error, "all")
+        );
+    })?;
+    Ok(())
+}
+
+/// Returns true if the member does not respond, and a majority of the voters is fit. A member that responds has not
+/// lost its data. The majority is needed because the new membership takes effect as soon as it is appended, and
+/// must then be committed.
+fn can_replace(node: &Node, id: u64) -> bool {
+    !responds(node, id) && has_fit_majority(node)
+}
+
+/// Returns true if a majority of the voters would commit the next entry soon.
+pub(super) fn has_fit_majority(node: &Node) -> bool {
+    let voters: Vec<u64> = node.raft().voter_ids().collect();
+    let fit = voters.iter().filter(|id| takes_entries(node, **id));
+    fit.count() > voters.len() / 2
+}
+
+/// Returns true if `id` votes, and no majority of the other Raft voters can take the next entry. etcd's check is
+/// not enough: it also counts members that lag far behind, have a full disk, or are still joining.
+fn is_needed_for_quorum(node: &Node, id: u64) -> bool {
+    let (removed, others): (Vec<_>, Vec<_>) =
+        node.raft().voter_ids().partition(|voter| *voter == id);
+    let able = others.iter().filter(|id| takes_entries(node, **id));
+    !removed.is_empty() && able.count() <= others.len() / 2
+}
+
+/// Returns true for this member, and for a member that responds to pings.
+pub(super) fn responds(node: &Node, id: u64) -> bool {
+    id == node.identity().member_id || node.peers().is_active(id)
+}
+
+/// Counts the voters with a healthy link, including this member.
+fn connected(node: &Node) -> usize {
+    let (own, now) = (node.identity().member_id, node.clock().uptime());
+    let machine = node.machine();
+    let healthy = |id: u64| id == own || node.peers().is_settled(id, now);
+    let voters = machine.cluster.voters();
+    voters.filter(|voter| healthy(voter.id)).count()
+}
+
+/// Returns true if a learner may be promoted. etcd requires only 90% of the leader's log. But the quorum may need
+/// the new voter at once, and a tenth of an old log can be a whole snapshot.
+fn has_caught_up(node: &Node, id: u64) -> bool {
+    let (matched, last) = (matched(node, id).unwrap_or(0), node.log().last_index());
+    matched > 0 && matched * 10 >= last * 9 && takes_entries(node, id)
+}
+
+/// Returns true if a quorum that needs this member would commit the next entry soon.
+fn takes_entries(node: &Node, id: u64) -> bool {
+    let matched = matched(node, id).unwrap_or(0);
+    id == node.identity().member_id || node.peers().is_fit(id) && node.is_near_log_end(matched)
+}
+
+/// Returns the match index of a member. `None` if it is unknown, or this member does not lead.
+fn matched(node: &Node, id: u64) -> Option<u64> {
+    let metrics = node.raft().data_metrics();
+    let metrics = metrics.borrow_watched();
+    metrics
+        .replication
+        .as_ref()?
+        .get(&id)?
+        .map(|last| last.index())
+}
+
+/// Returns true if the member has served clients, or has responded to this process.
+pub(super) fn has_run(node: &Node, id: u64) -> bool {
+    node.cluster().has_started(id) || has_responded(node, id)
+}
+
+/// Returns true if the member has ever responded to a ping from this process, or accepted an entry from it.
+fn has_responded(node: &Node, id: u64) -> bool {
+    matched(node, id).is_some() || node.peers().version(id).is_some()
+}
+
+pub(super) async fn append_change(node: &Node, change: &MemberChange) -> Result<LogId, Error> {
+    let (log_id, effective) = node.effective();
+    let mut voters: BTreeSet<u64> = effective.voter_ids().collect();
+    let mut nodes: BTreeMap<u64, Peer> = effective
+        .nodes()
+        .map(|(id, peer)| (*id, peer.clone()))
+        .collect();
+    match &change.change {
+        Some(Change::Add(request)) => {
+            let mut peer_urls = request.peer_ur_ls.clone();
+            peer_urls.sort();
+            let peer = Peer {
+                peer_urls,
+                name: String::new(),
+                joins: !request.is_learner,
+            };
+            nodes.insert(change.new_id, peer);
+        }
+        Some(Change::Remove(request)) => {
+            voters.remove(&request.id);
+            nodes.remove(&request.id);
+        }
+        Some(Change::Promote(request)) => {
+            voters.insert(request.id);
+        }
+        Some(Change::Update(request)) => {
+            let Some(mut peer) = nodes.remove(&request.id) else {
+                return Err(ApiError::MemberNotFound.into());
+            };
+            peer.peer_urls = request.peer_ur_ls.clone();
+            return set_peer(node, request.id, peer).await;
+        }
+        Some(Change::Replace(id)) => {
+            let Some(mut peer) = nodes.remove(id) else {
+                // The member is in the applied state but not in the newest membership, so its removal is already in
+                // the log.
+                return Err(LATER.into());
+            };
+            peer.joins |= voters.remove(id);
+            peer.name.clear();
+            nodes.insert(change.new_id, peer);
+        }
+        Some(Change::Begin(id)) => {
+            let joins = nodes.get(id).is_some_and(|peer| peer.joins);
+            if voters.remove(id) && !joins {
+                // openraft cannot change a member's data and the set of voters in one step. So update the member's
+                // data now, and return `LATER`: the caller's retry then updates the voters.
+                let mut peer = nodes[id].clone();
+                peer.joins = true;
+                peer.name.clear();
+                set_peer(node, *id, peer).await?;
+                return Err(LATER.into());
+            }
+        }
+        None => return Err(ApiError::MemberNotFound.into()),
+    }
+    append_members(node, log_id, voters, nodes).await
+}
+
+/// Appends a membership, unless the newest one is no longer that of `log_id`.
+pub(super) async fn append_members(
+    node: &Node,
+    log_id: Option<entry::LogId>,
+    voters: BTreeSet<u64>,
+    nodes: BTreeMap<u64, Peer>,
+) -> Result<LogId, Error> {
+    let membership = Membership::new(vec![voters], nodes).map_err(|error| {
+        warn!(error = %error, "rejecting member change: the new membership is invalid");
+        ApiError::MemberNotFound
+    })?;
+    let unchanged = Precondition::LastMembershipLogId {
+        last_membership_log_id: log_id,
+    };
+    let written = node
+        .raft()
+        .append_membership(membership, Payload::default(), [unchanged])
+        .await;
+    read_outcome(written.map(|response| response.log_id))
+}
+
+async fn set_peer(node: &Node, id: u64, peer: Peer) -> Result<LogId, Error> {
+    let set = ChangeMembers::SetNodes(BTreeMap::from([(id, peer)]));
+    let written = node.raft().change_membership(set, true).await;
+    read_outcome(written.map(|response| response.log_id))
 }
 
 /// Returns etcd's text for a change that endangers the quorum. `linked` is the part of the text that says which peers
@@ -508,7 +496,7 @@ fn quorum_risk(error: ApiError, linked: &str) -> String {
 }
 
 /// Returns etcd's name for a change, and the affected member. `None` for changes that etcd does not have.
-fn conf_change(change: &MemberChange) -> Option<(&'static str, u64)> {
+pub(super) fn conf_change(change: &MemberChange) -> Option<(&'static str, u64)> {
     match &change.change {
         Some(Change::Add(request)) if request.is_learner => {
             Some(("ConfChangeAddLearnerNode", change.new_id))

@@ -1,7 +1,7 @@
 //! [`Node`], the handle of a member, with its startup and shutdown.
 //!
-//! `calls` has proposals and reads, and `view` has the accessors. The other files have one concern each, mostly a
-//! background task.
+//! `calls` has proposals and reads, and `view` has the accessors. The other files have one concern each: a part
+//! with its own state, or a background task.
 
 mod calls;
 mod components;
@@ -20,7 +20,11 @@ mod view;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+#[cfg(test)]
+use kv_api::error::Error;
 use kv_api::kvpb::Introduction;
+#[cfg(test)]
+use kv_api::kvpb::{LogId, MemberChange};
 use kv_base::Fault;
 use kv_net::flow::Account;
 use kv_runtime::blocking::blocking;
@@ -29,7 +33,6 @@ use kv_runtime::supervisor::{Group, Supervisor, Tasks};
 use kv_runtime::task::Boxed;
 use kv_runtime::threads::Threads;
 use kv_storage::disk::DirLock;
-use kv_storage::free_space::FreeSpace;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
 use openraft::{Config, Raft};
@@ -39,10 +42,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
 use self::components::{Components, cannot_start};
+use self::members::MemberChanges;
 use self::purger::Purger;
 use self::reads::LastQuorum;
 pub use self::serve::{LeaseService, LogJoin};
-pub use self::stalls::Stall;
+use self::space::DiskSpace;
+pub use self::stalls::{Stall, Stalls};
 pub use self::view::Status;
 use super::apply::State;
 use super::apply::applier::{Adapter, OverQuota};
@@ -57,7 +62,7 @@ use super::identity::Identity;
 use super::initial::Plan;
 use super::log::Log;
 use super::log::entry::Types;
-use super::options::{Environment, MembershipRules, Options};
+use super::options::{Environment, Options};
 use super::peers::Peers;
 use super::peers::link::{Introducer, Links};
 use super::propose::request::Requests;
@@ -88,17 +93,11 @@ struct Inner {
     /// True if this member started without a log, and the cluster admitted it.
     is_new: bool,
 
-    rules: MembershipRules,
-    /// One permit: the leader runs one membership change at a time, in FIFO order.
-    changing: Semaphore,
-    /// Notified after each round of pings.
-    pinged: Notify,
+    changes: MemberChanges,
     /// Cancelled once this member was removed from the cluster.
     removed: CancellationToken,
-    progress: watch::Sender<stalls::Progress>,
-    free_space: Arc<FreeSpace>,
-    /// True if the voters with enough disk space were no quorum at the last check.
-    is_quorum_low: AtomicBool,
+    stalls: Stalls,
+    space: DiskSpace,
     last_quorum: LastQuorum,
 
     requests: Requests,
@@ -183,9 +182,12 @@ impl Node {
         // until now.
         let tasks = &node.0.tasks;
         tasks.spawn_consensus("ping peers", node.clone().watch_peers());
-        tasks.spawn_consensus("transfer when unfit", node.clone().transfer_when_unfit());
-        tasks.spawn("promote members", node.clone().promote_added_members());
-        node.watch_stalls();
+        tasks.spawn_consensus(
+            "transfer when unfit",
+            stalls::transfer_when_unfit(node.clone()),
+        );
+        tasks.spawn("promote members", members::promote_added(node.clone()));
+        stalls::watch(&node);
         Ok(node)
     }
 
@@ -231,13 +233,20 @@ impl Node {
             links,
             peers: Arc::default(),
             is_new,
-            rules: options.rules,
-            changing: Semaphore::new(1),
-            pinged: Notify::new(),
+            changes: MemberChanges {
+                rules: options.rules,
+                changing: Semaphore::new(1),
+                pinged: Notify::new(),
+            },
             removed: CancellationToken::new(),
-            progress: watch::Sender::default(),
-            free_space: opened.free_space,
-            is_quorum_low: AtomicBool::new(false),
+            stalls: Stalls {
+                progress: watch::Sender::default(),
+                election: timing.election,
+            },
+            space: DiskSpace {
+                free: opened.free_space,
+                is_quorum_low: AtomicBool::new(false),
+            },
             last_quorum: LastQuorum::default(),
             max_request_bytes: options.max_request_bytes,
             queues: Queues {
@@ -277,11 +286,14 @@ impl Node {
         let tasks = &inner.tasks;
         tasks.spawn_graceful("propose", proposer.run());
         tasks.spawn("read index", node.clone().confirm_reads(reads));
-        tasks.spawn_consensus("publish leader", node.clone().publish_leader());
-        tasks.spawn("promote lessor", node.clone().time_leases_while_leading());
+        tasks.spawn_consensus("publish leader", leaders::publish_leader(node.clone()));
+        tasks.spawn(
+            "promote lessor",
+            leaders::time_leases_while_leading(node.clone()),
+        );
         tasks.spawn("purge log", purger.run());
         tasks.spawn_graceful("checkpoint", node.checkpointer().run());
-        tasks.spawn("free space", node.clone().watch_free_space());
+        tasks.spawn("free space", space::watch(node.clone()));
         Ok(node)
     }
 
@@ -372,5 +384,17 @@ impl Node {
     /// Queues a proposal without any checks.
     pub(crate) fn inject(&self, waiting: Pending) -> bool {
         self.0.queues.proposals.send(waiting).is_ok()
+    }
+
+    pub(crate) fn changing(&self) -> &Semaphore {
+        &self.0.changes.changing
+    }
+
+    pub(crate) fn check_change(&self, change: &MemberChange) -> Result<(), Error> {
+        self.0.changes.check_change(self, change)
+    }
+
+    pub(crate) async fn lead_change(&self, change: &MemberChange) -> Result<LogId, Error> {
+        self.0.changes.lead_change(self, change).await
     }
 }

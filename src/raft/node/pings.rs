@@ -62,7 +62,7 @@ impl Node {
                     let is_removed = self.cluster().is_removed(self.identity().member_id);
                     let is_steady = led && !is_removed;
                     next = Instant::now() + if is_steady { INTERVAL } else { LEADERLESS_INTERVAL };
-                    if !led && !self.is_slow() {
+                    if !led && !self.stalls().is_slow() {
                         self.campaign(&mut campaigned).await;
                     }
                     self.log_foreign();
@@ -77,7 +77,7 @@ impl Node {
                     if is_removed && !self.leads() {
                         self.mark_removed();
                     }
-                    self.0.pinged.notify_one();
+                    self.0.changes.pinged.notify_one();
                 }
             }
         }

@@ -29,7 +29,7 @@ use prost::Message;
 use tokio::sync::{Semaphore, oneshot};
 use tracing::warn;
 
-use super::Node;
+use super::{Node, stalls};
 use crate::apply::snapshot;
 use crate::apply::snapshot::Content;
 use crate::log::entry;
@@ -160,7 +160,7 @@ impl Node {
             unanswered: self.peers().is_silent(from),
             disk_low: self.is_disk_low(),
             // A slow member reports it before it counts as stalled, so that a leader with the same delay stays.
-            unfit: self.is_slow() || self.unfit_reason().is_some(),
+            unfit: self.stalls().is_slow() || stalls::unfit_reason(self).is_some(),
         }
     }
 
@@ -372,7 +372,8 @@ impl<L: LeaseService> Connection<L> {
             Ask::Snapshot(part) => self.snapshot(part).await?,
             Ask::Change(change) => {
                 let kind = change.change.clone();
-                let changed = self.on_main(async move |node| node.lead_change(&change).await);
+                let changed = self
+                    .on_main(async move |node| node.0.changes.lead_change(&node, &change).await);
                 let changed = changed.await?;
                 if let Some(Change::Begin(id) | Change::Replace(id)) = kind {
                     (self.log_join)(&format!("{id:x}"), Ok(()));
@@ -384,7 +385,8 @@ impl<L: LeaseService> Connection<L> {
                     self.from,
                     format!("{} {}", join.name, join.peer_urls.join(",")),
                 );
-                let joined = self.on_main(async move |node| node.lead_join(id, &join).await);
+                let joined = self
+                    .on_main(async move |node| node.0.changes.lead_join(&node, id, &join).await);
                 let joined = joined.await?;
                 match &joined.obstacle {
                     None => (self.log_join)(&joiner, Ok(())),

@@ -3,10 +3,12 @@
 //! A member whose disk is low is unfit to lead. While it leads anyway, it rejects the commands that add data. So does a
 //! leader whose quorum needs a low disk. It raises no alarm, so writes resume as soon as there is space.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kv_runtime::blocking::blocking;
+use kv_storage::free_space::FreeSpace;
 use tracing::{info, warn};
 
 use super::Node;
@@ -17,76 +19,80 @@ const MEASURE_EVERY: Duration = Duration::from_millis(100);
 /// The additional wait while nothing is written.
 const IDLE_WAIT: Duration = Duration::from_millis(900);
 
-impl Node {
-    pub(super) async fn watch_free_space(self) {
-        let (mut was_low, mut applied) = (false, self.applied());
-        let mut has_warned = false;
-        loop {
-            self.stop_if_damaged(&mut has_warned).await;
-            let (space, buffered) = (self.0.free_space.clone(), self.tables().buffered());
-            let low = blocking(move || space.measure(buffered).map(ToOwned::to_owned)).await;
-            match (was_low, &low) {
-                (false, Some(path)) => {
-                    warn!(
-                        path = %path.display(),
-                        "the disk of this member is nearly full. Delete other files or enlarge the disk; or delete keys, \
-                         compact and defragment"
-                    );
-                }
-                (true, None) => info!("the disk of this member has enough free space again"),
-                _ => {}
-            }
-            was_low = low.is_some();
-            let is_short = self.is_quorum_low();
-            self.0.is_quorum_low.store(is_short, Ordering::Relaxed);
-            tokio::time::sleep(MEASURE_EVERY).await;
-            if !was_low && !is_short {
-                tokio::time::timeout(IDLE_WAIT, applied.changed())
-                    .await
-                    .ok();
-            }
-        }
-    }
+/// The disk space of this member and of its quorum.
+pub(super) struct DiskSpace {
+    pub(super) free: Arc<FreeSpace>,
+    /// True if the voters with enough disk space were no quorum at the last check.
+    pub(super) is_quorum_low: AtomicBool,
+}
 
-    /// Stops this member for a repair, unless that would cost the quorum, or the new copy would not fit on the disk.
-    async fn stop_if_damaged(&self, has_warned: &mut bool) {
-        let is_dispensable = || self.other_voters_are_majority(|id| self.peers().is_fit(id));
-        let Some(damage) = self.tables().damage().filter(|_| is_dispensable()) else {
-            return;
-        };
-        let (space, bytes) = (self.0.free_space.clone(), self.tables().size());
-        if !blocking(move || space.fits(bytes)).await {
-            if !std::mem::replace(has_warned, true) {
+impl DiskSpace {
+    pub(super) fn is_short(&self) -> bool {
+        self.free.is_low() || self.is_quorum_low.load(Ordering::Relaxed)
+    }
+}
+
+pub(super) async fn watch(node: Node) {
+    let (mut was_low, mut applied) = (false, node.applied());
+    let mut has_warned = false;
+    loop {
+        stop_if_damaged(&node, &mut has_warned).await;
+        let (space, buffered) = (node.0.space.free.clone(), node.tables().buffered());
+        let low = blocking(move || space.measure(buffered).map(ToOwned::to_owned)).await;
+        match (was_low, &low) {
+            (false, Some(path)) => {
                 warn!(
-                    "needed-bytes" = bytes,
-                    "the repair of this member waits for space for a second copy of its data. Delete other files, such \
-                     as member/snap/old.*, or enlarge the disk"
+                    path = %path.display(),
+                    "the disk of this member is nearly full. Delete other files or enlarge the disk; or delete keys, \
+                     compact and defragment"
                 );
             }
-            return;
+            (true, None) => info!("the disk of this member has enough free space again"),
+            _ => {}
         }
-        // Each damaged member reports itself as unfit before it asks. So of two, at least one learns of the other.
-        self.ping_active_members().await;
-        if is_dispensable() {
-            self.end(damage);
+        was_low = low.is_some();
+        let is_short = is_quorum_low(&node);
+        node.0
+            .space
+            .is_quorum_low
+            .store(is_short, Ordering::Relaxed);
+        tokio::time::sleep(MEASURE_EVERY).await;
+        if !was_low && !is_short {
+            tokio::time::timeout(IDLE_WAIT, applied.changed())
+                .await
+                .ok();
         }
     }
+}
 
-    /// Returns true while a disk of this member is nearly full.
-    pub fn is_disk_low(&self) -> bool {
-        self.0.free_space.is_low()
+/// Stops this member for a repair, unless that would cost the quorum, or the new copy would not fit on the disk.
+async fn stop_if_damaged(node: &Node, has_warned: &mut bool) {
+    let is_dispensable = || node.other_voters_are_majority(|id| node.peers().is_fit(id));
+    let Some(damage) = node.tables().damage().filter(|_| is_dispensable()) else {
+        return;
+    };
+    let (space, bytes) = (node.0.space.free.clone(), node.tables().size());
+    if !blocking(move || space.fits(bytes)).await {
+        if !std::mem::replace(has_warned, true) {
+            warn!(
+                "needed-bytes" = bytes,
+                "the repair of this member waits for space for a second copy of its data. Delete other files, such \
+                 as member/snap/old.*, or enlarge the disk"
+            );
+        }
+        return;
     }
+    // Each damaged member reports itself as unfit before it asks. So of two, at least one learns of the other.
+    node.ping_active_members().await;
+    if is_dispensable() {
+        node.end(damage);
+    }
+}
 
-    /// Returns true if every quorum includes another voter whose disk is low. Once those disks were full, no deletion
-    /// could be committed.
-    fn is_quorum_low(&self) -> bool {
-        let voters: Vec<u64> = self.raft().voter_ids().collect();
-        let low = voters.iter().filter(|id| self.peers().is_disk_low(**id));
-        !voters.is_empty() && 2 * low.count() >= voters.len()
-    }
-
-    /// Returns true while this member, as the leader, rejects the commands that add data.
-    pub(crate) fn lacks_space(&self) -> bool {
-        (self.is_disk_low() || self.0.is_quorum_low.load(Ordering::Relaxed)) && self.is_leader()
-    }
+/// Returns true if every quorum includes another voter whose disk is low. Once those disks were full, no deletion
+/// could be committed.
+fn is_quorum_low(node: &Node) -> bool {
+    let voters: Vec<u64> = node.raft().voter_ids().collect();
+    let low = voters.iter().filter(|id| node.peers().is_disk_low(**id));
+    !voters.is_empty() && 2 * low.count() >= voters.len()
 }

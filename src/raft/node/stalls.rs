@@ -15,6 +15,7 @@ use kv_base::{Uptime, metrics};
 use kv_runtime::supervisor::Group;
 use kv_runtime::task::Task;
 use kv_runtime::{task, threads};
+use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use super::Node;
@@ -58,7 +59,7 @@ pub(crate) struct Progress {
     /// True if some work has made no progress for half of the time after which it counts as stalled. Applying a long
     /// entry causes this on all members at once.
     pub(crate) is_slow: bool,
-    /// See [`Node::stuck`].
+    /// See [`Stalls::stuck`].
     is_stuck: bool,
     /// For how many checks one request has been computing. It is halved at each check after that.
     computed: u32,
@@ -165,27 +166,18 @@ impl Watchdog {
     }
 }
 
-impl Node {
-    /// Starts the periodic stall checks. They end when the node is dropped.
-    pub(super) fn watch_stalls(&self) {
-        let node = Arc::downgrade(&self.0);
-        let check = async move {
-            let mut watchdog = Watchdog::default();
-            while let Some(node) = node.upgrade().map(Node) {
-                node.report(watchdog.check(&node));
-                drop(node);
-                tokio::time::sleep(CHECK_INTERVAL).await;
-            }
-        };
-        let tasks = self.supervisor().group(Group::Stalls);
-        tasks.spawn_on("stalls", &self.threads().monitor, check);
-    }
+/// Publishes the results of the checks.
+pub struct Stalls {
+    pub(super) progress: watch::Sender<Progress>,
+    /// The election timeout.
+    pub(super) election: Duration,
+}
 
+impl Stalls {
     fn report(&self, now: Progress) {
         // Thousands of streams wait for a change.
-        let before = *self.0.progress.borrow();
-        self.0
-            .progress
+        let before = *self.progress.borrow();
+        self.progress
             .send_if_modified(|progress| std::mem::replace(progress, now) != now);
         metrics::STALLED.set(i64::from(now.stall.is_some()));
         match now.stall {
@@ -197,30 +189,25 @@ impl Node {
         }
     }
 
-    /// Returns the kind of work that has made no progress for several seconds, if any.
-    pub fn stall(&self) -> Option<Stall> {
-        self.0.progress.borrow().stall
-    }
-
     /// Returns true if some work is delayed, even if it does not count as stalled yet. See [`Progress::is_slow`].
     pub(super) fn is_slow(&self) -> bool {
-        self.0.progress.borrow().is_slow
+        self.progress.borrow().is_slow
     }
 
     /// Returns the time that delayed renewals get after a pause of the leader. It is longer after an expensive entry,
     /// because a slower follower forwards no renewal until it has applied that entry too.
     pub fn renewal_grace(&self) -> Duration {
-        self.timing().election + CHECK_INTERVAL * self.0.progress.borrow().computed / 2
+        self.election + CHECK_INTERVAL * self.progress.borrow().computed / 2
     }
 
     /// Returns once this member is stalled.
     pub async fn stalled(&self) -> Stall {
-        let mut progress = self.0.progress.subscribe();
+        let mut progress = self.progress.subscribe();
         loop {
             if let Some(stall) = progress.borrow_and_update().stall {
                 return stall;
             }
-            // Waiting on the channel cannot fail, because the node owns the sender.
+            // Waiting on the channel cannot fail, because this struct owns the sender.
             let _ = progress.changed().await;
         }
     }
@@ -229,70 +216,79 @@ impl Node {
     /// A call that waits for a change must then end. Otherwise its client could get a lock, and never learn of it.
     pub async fn stuck(&self) -> Unlisted {
         let _ = self
-            .0
             .progress
             .subscribe()
             .wait_for(|progress| progress.is_stuck)
             .await;
         // Clients open their stream again at once, possibly on this member.
-        tokio::time::sleep(self.timing().election).await;
+        tokio::time::sleep(self.election).await;
         Unlisted::MemberStuck
     }
+}
 
-    /// Returns true while the log waits for a disk that hangs.
-    pub(crate) fn disk_hangs(&self) -> bool {
-        self.stall() == Some(Stall::Log) && self.log().is_writing()
-    }
-
-    /// Returns why this member would delay writes as the leader. `None` if it is fit.
-    pub(super) fn unfit_reason(&self) -> Option<&'static str> {
-        if self.is_disk_low() {
-            Some("the disk of this leader is nearly full")
-        } else if self.tables().damage().is_some() {
-            // Such a leader cannot send a snapshot.
-            Some("this leader's data is damaged")
-        } else if self.log().committed() > self.state().index() + MAX_LAG_ENTRIES {
-            // Elections compare only logs. A leader applies its backlog first, and the writes of all members wait for that.
-            Some("this leader has many entries left to apply")
-        } else {
-            self.stall().map(|_| "this leader is stalled")
-        }
-    }
-
-    /// Transfers the leadership to a fit voter whenever this member is unfit, or cut off.
-    pub(super) async fn transfer_when_unfit(self) {
-        let mut transferred: Option<Uptime> = None;
-        let mut silence = Wait::default();
-        loop {
+/// Starts the periodic stall checks. They end when the node is dropped.
+pub(super) fn watch(node: &Node) {
+    let weak = Arc::downgrade(&node.0);
+    let check = async move {
+        let mut watchdog = Watchdog::default();
+        while let Some(node) = weak.upgrade().map(Node) {
+            node.stalls().report(watchdog.check(&node));
+            drop(node);
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let view = self.view();
-            let silence = silence.check(view.leads && !view.is_live, view.term);
-            // Pause between transfers, because the successor may have the same problem. A stall needs no pause:
-            // `is_prepared` rejects a stalled successor.
-            let now = self.clock().uptime();
-            let is_recent = |last| now.saturating_sub(last) < 2 * self.timing().request();
-            let pauses = transferred.is_some_and(is_recent) && self.stall().is_none();
-            if pauses || !view.leads {
-                continue;
-            }
-            // Followers that still get the heartbeats of such a leader elect no other.
-            let is_cut_off = silence >= CUT_OFF_ELECTIONS * self.timing().election
-                || self
-                    .peers()
-                    .is_unreachable_for_majority(self.raft().voter_ids().collect());
-            let cut_off = is_cut_off.then_some("most members cannot reach this leader");
-            let Some(reason) = self.unfit_reason().or(cut_off) else {
-                continue;
-            };
-            for to in self.successors() {
-                if self.is_prepared(to).await && self.hand_over(to).await.is_ok() {
-                    warn!(
-                        "transferee-member-id" = format!("{to:x}"),
-                        "{reason}; transferring leadership"
-                    );
-                    transferred = Some(now);
-                    break;
-                }
+        }
+    };
+    let tasks = node.supervisor().group(Group::Stalls);
+    tasks.spawn_on("stalls", &node.threads().monitor, check);
+}
+
+/// Returns why this member would delay writes as the leader. `None` if it is fit.
+pub(super) fn unfit_reason(node: &Node) -> Option<&'static str> {
+    if node.is_disk_low() {
+        Some("the disk of this leader is nearly full")
+    } else if node.tables().damage().is_some() {
+        // Such a leader cannot send a snapshot.
+        Some("this leader's data is damaged")
+    } else if node.log().committed() > node.state().index() + MAX_LAG_ENTRIES {
+        // Elections compare only logs. A leader applies its backlog first, and the writes of all members wait for that.
+        Some("this leader has many entries left to apply")
+    } else {
+        node.stall().map(|_| "this leader is stalled")
+    }
+}
+
+/// Transfers the leadership to a fit voter whenever this member is unfit, or cut off.
+pub(super) async fn transfer_when_unfit(node: Node) {
+    let mut transferred: Option<Uptime> = None;
+    let mut silence = Wait::default();
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let view = node.view();
+        let silence = silence.check(view.leads && !view.is_live, view.term);
+        // Pause between transfers, because the successor may have the same problem. A stall needs no pause:
+        // `is_prepared` rejects a stalled successor.
+        let now = node.clock().uptime();
+        let is_recent = |last| now.saturating_sub(last) < 2 * node.timing().request();
+        let pauses = transferred.is_some_and(is_recent) && node.stall().is_none();
+        if pauses || !view.leads {
+            continue;
+        }
+        // Followers that still get the heartbeats of such a leader elect no other.
+        let is_cut_off = silence >= CUT_OFF_ELECTIONS * node.timing().election
+            || node
+                .peers()
+                .is_unreachable_for_majority(node.raft().voter_ids().collect());
+        let cut_off = is_cut_off.then_some("most members cannot reach this leader");
+        let Some(reason) = unfit_reason(&node).or(cut_off) else {
+            continue;
+        };
+        for to in node.successors() {
+            if node.is_prepared(to).await && node.hand_over(to).await.is_ok() {
+                warn!(
+                    "transferee-member-id" = format!("{to:x}"),
+                    "{reason}; transferring leadership"
+                );
+                transferred = Some(now);
+                break;
             }
         }
     }

@@ -18,17 +18,16 @@ use kv_storage::tables::Tables;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
-use super::Node;
+use super::{Node, Stall, Stalls};
 use crate::apply::applier::{Adapter, OverQuota};
 use crate::apply::install::Installer;
 use crate::apply::{Applied, State};
 use crate::config::Timing;
 use crate::identity::Identity;
-use crate::log::entry::{Types, Vote};
+use crate::log::entry::{Membership, Types, Vote};
 use crate::log::{Log, entry};
-use crate::options::MembershipRules;
 use crate::peers::Peers;
 use crate::peers::link::Links;
 use crate::role::Leadership;
@@ -191,6 +190,30 @@ impl Node {
         self.has_leader() && (!is_stuck || self.is_leader())
     }
 
+    /// Returns true while a disk of this member is nearly full.
+    pub fn is_disk_low(&self) -> bool {
+        self.0.space.free.is_low()
+    }
+
+    /// Returns true while this member, as the leader, rejects the commands that add data.
+    pub(crate) fn lacks_space(&self) -> bool {
+        self.0.space.is_short() && self.is_leader()
+    }
+
+    /// Returns the kind of work that has made no progress for several seconds, if any.
+    pub fn stall(&self) -> Option<Stall> {
+        self.0.stalls.progress.borrow().stall
+    }
+
+    /// Returns true while the log waits for a disk that hangs.
+    pub(crate) fn disk_hangs(&self) -> bool {
+        self.stall() == Some(Stall::Log) && self.log().is_writing()
+    }
+
+    pub fn stalls(&self) -> &Stalls {
+        &self.0.stalls
+    }
+
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.0.role.leadership()
     }
@@ -324,12 +347,12 @@ impl Node {
         &self.0.peers
     }
 
-    pub(crate) fn rules(&self) -> MembershipRules {
-        self.0.rules
-    }
-
-    pub(crate) fn changing(&self) -> &Semaphore {
-        &self.0.changing
+    /// Returns the newest membership in the log, committed or not, and its log ID.
+    pub(super) fn effective(&self) -> (Option<entry::LogId>, Membership) {
+        let metrics = self.raft().server_metrics();
+        let metrics = metrics.borrow_watched();
+        let stored = &metrics.membership_config;
+        (*stored.log_id(), stored.membership().clone())
     }
 
     pub(crate) fn vote(&self) -> Vote {

@@ -57,7 +57,7 @@ async fn leader_with_a_blocked_main_thread_is_replaced() {
 
     let (unblock, wait) = std::sync::mpsc::channel::<()>();
     main.spawn(async move { wait.recv() });
-    assert_eq!(blocked.stalled().await, Stall::Thread);
+    assert_eq!(blocked.stalls().stalled().await, Stall::Thread);
     until("another leader", || others.iter().any(Node::is_leader)).await;
     put_at(&others[0], "k", "w").await;
 

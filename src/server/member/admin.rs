@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use kv_api::error::{ApiError, Error, Unlisted};
+use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::{Member, StatusResponse};
 use kv_api::kvpb::MemberChange;
 use kv_base::release::VERSION;
 use kv_base::tables::Table;
 use kv_base::{Fault, disk_space, metrics, tables, text};
 use kv_net::flow::{Account, Workers};
-use kv_raft::{Identity, Node, Peers, Stall, Status, Timing};
+use kv_raft::{Identity, Node, Peers, Stall, Stalls, Status, Timing};
 use kv_runtime::clock::Clock;
 use kv_runtime::threads::Threads;
 use kv_state::cluster::Cluster;
@@ -58,7 +58,7 @@ impl Admin {
         fn threads() -> &Threads;
         fn status() -> Status;
         fn stall() -> Option<Stall>;
-        fn stuck() -> impl Future<Output = Unlisted>;
+        fn stalls() -> &Stalls;
         fn end(fault: &Fault);
 
         fn is_leader() -> bool;

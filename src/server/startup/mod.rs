@@ -142,10 +142,12 @@ fn exit_if_shutdown_hangs(
         tokio::time::sleep(SHUTDOWN_GRACE).await;
         let reason = match node.get() {
             None => "the startup is waiting for the disk".to_string(),
-            Some(node) => match tokio::time::timeout(SHUTDOWN_TIMEOUT, node.stalled()).await {
-                Ok(stall) => stall.to_string(),
-                Err(_) => "the shutdown takes too long".to_string(),
-            },
+            Some(node) => {
+                match tokio::time::timeout(SHUTDOWN_TIMEOUT, node.stalls().stalled()).await {
+                    Ok(stall) => stall.to_string(),
+                    Err(_) => "the shutdown takes too long".to_string(),
+                }
+            }
         };
         error!(
             signal = signal.map(ShutdownCause::name),

@@ -42,7 +42,7 @@ async fn leader_whose_disk_hangs_transfers_leadership() {
         .expect("granted");
 
     // The former leader cannot save the new term, so openraft never reports the new leader to it.
-    let stuck = tokio::time::timeout(20 * former.timing().election, former.stuck());
+    let stuck = tokio::time::timeout(20 * former.timing().election, former.stalls().stuck());
     stuck.await.expect("its watches and lock calls end");
     assert_eq!(former.renew_own(LeaseId(7)).await.expect("forwarded"), 100);
 

@@ -333,7 +333,7 @@ fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Bod
         let event = tokio::select! {
             biased;
             event = events.next() => Ok(event?),
-            _ = listener.member.admin.stuck() => Err(ApiError::NoLeader),
+            _ = listener.member.admin.stalls().stuck() => Err(ApiError::NoLeader),
         };
         // If the event cannot be sent, abort the response. After a normal end, the client would wait again, and miss
         // it.
