@@ -4,7 +4,6 @@
 //! method `require_…` always catches up, for operations that are not checked again when applied.
 
 use kv_api::KeyRange;
-use kv_api::authpb::Permission;
 use kv_api::error::{ApiError, Error};
 use kv_state::auth::{Access, Secret, Who, tokens};
 use kv_state::machine::{Command, Machine};
@@ -21,24 +20,6 @@ impl Store {
     pub async fn auth_status(&self) -> Result<(bool, u64), Error> {
         let status = |machine: &Machine| (machine.auth.is_enabled(), machine.auth.revision());
         self.node.query(status).await
-    }
-
-    /// The roles of a user.
-    pub async fn user(&self, who: &Who, name: &str) -> Result<Vec<String>, Error> {
-        self.read(|machine| machine.user_get(who, name)).await
-    }
-
-    pub async fn users(&self, who: &Who) -> Result<Vec<String>, Error> {
-        self.read(|machine| machine.user_list(who)).await
-    }
-
-    /// The permissions of a role.
-    pub async fn role(&self, who: &Who, name: &str) -> Result<Vec<Permission>, Error> {
-        self.read(|machine| machine.role_get(who, name)).await
-    }
-
-    pub async fn roles(&self, who: &Who) -> Result<Vec<String>, Error> {
-        self.read(|machine| machine.role_list(who)).await
     }
 
     /// The stored hash of a user's password.
@@ -96,8 +77,8 @@ impl Store {
         self.read(check).await
     }
 
-    /// Runs a linearizable query that can fail.
-    async fn read<T>(
+    /// Runs a linearizable query that can fail. It must check the permission, as those in `state/machine/read.rs` do.
+    pub async fn read<T>(
         &self,
         query: impl FnOnce(&Machine) -> Result<T, ApiError>,
     ) -> Result<T, Error> {

@@ -94,10 +94,6 @@ impl Store {
         Ok(self.node.machine().check_lease_keys(who, response)?)
     }
 
-    pub fn lease_count(&self) -> usize {
-        self.node.machine().lessor.len()
-    }
-
     /// Returns all leases and the store's revision, if the user may read all attached keys.
     pub fn leases(&self, who: &Who) -> Result<(Leases, i64), ApiError> {
         let machine = self.node.machine();

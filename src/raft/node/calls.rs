@@ -149,7 +149,7 @@ impl Node {
         let (waiter, answer) = oneshot::channel();
         let pending = Pending::new(proposal, waiter).charged(memory, stored);
         // If the proposer has stopped, `answer` fails.
-        inner.queues.proposals.send(pending).ok();
+        inner.proposals.send(pending).ok();
         let start = inner.clock.uptime();
         async move {
             let _in_flight = in_flight;
@@ -201,7 +201,7 @@ impl Node {
                 Some(Change::Remove(request)) if request.id == own => {}
                 _ => return Err(ApiError::Stopped.into()),
             },
-            () = self.stopped() => return Err(ApiError::Stopped.into()),
+            () = self.tasks().stop.cancelled() => return Err(ApiError::Stopped.into()),
         }
         if let Some((kind, id)) = members::conf_change(&change) {
             info!(

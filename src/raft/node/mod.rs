@@ -102,7 +102,11 @@ struct Inner {
 
     requests: Requests,
     max_request_bytes: usize,
-    queues: Queues,
+    // The senders of the queues that this member's background tasks read.
+    proposals: mpsc::UnboundedSender<Pending>,
+    forwarded: mpsc::Sender<Forwarded>,
+    reads: mpsc::Sender<reads::Waiter>,
+
     account: Arc<Account>,
     /// Permits for requests that are sent to the leader. They share one connection, on which a
     /// longer queue would make all of them time out.
@@ -112,13 +116,6 @@ struct Inner {
     tasks: Tasks,
     /// The lock of the data directory, held until the member has stopped. An incoming snapshot holds it too.
     lock: Mutex<Option<Arc<DirLock>>>,
-}
-
-/// The senders of the queues that this member's background tasks read.
-struct Queues {
-    proposals: mpsc::UnboundedSender<Pending>,
-    forwarded: mpsc::Sender<Forwarded>,
-    reads: mpsc::Sender<reads::Waiter>,
 }
 
 /// Returns a function that adds the cluster's incarnation to each request. To the first request of a connection, it
@@ -249,11 +246,9 @@ impl Node {
             },
             last_quorum: LastQuorum::default(),
             max_request_bytes: options.max_request_bytes,
-            queues: Queues {
-                proposals: send_proposals,
-                forwarded: send_forwarded,
-                reads: send_reads,
-            },
+            proposals: send_proposals,
+            forwarded: send_forwarded,
+            reads: send_reads,
             account: Arc::default(),
             leader_requests: Semaphore::new(2048),
             over_quota: Mutex::new(Some(components.full)),
@@ -343,6 +338,7 @@ impl Node {
         }
     }
 
+    /// This member's tasks. The server starts its own under the same supervisor.
     pub fn tasks(&self) -> &Tasks {
         &self.0.tasks
     }
@@ -381,9 +377,13 @@ impl Node {
         (last.map(|id| id.index()), purged.map(|id| id.index()))
     }
 
+    pub(crate) fn installer(&self) -> &Arc<Installer> {
+        &self.0.installer
+    }
+
     /// Queues a proposal without any checks.
     pub(crate) fn inject(&self, waiting: Pending) -> bool {
-        self.0.queues.proposals.send(waiting).is_ok()
+        self.0.proposals.send(waiting).is_ok()
     }
 
     pub(crate) fn changing(&self) -> &Semaphore {

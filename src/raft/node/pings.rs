@@ -75,7 +75,7 @@ impl Node {
                         }
                     }
                     if is_removed && !self.leads() {
-                        self.mark_removed();
+                        self.0.removed.cancel();
                     }
                     self.0.changes.pinged.notify_one();
                 }
@@ -175,7 +175,7 @@ impl Node {
         let active = metrics::ACTIVE_PEERS.with_label_values(&[&own, &peer]);
         // One report is enough: the peer has applied the removal, and belongs to the same cluster.
         if matches!(&answer, Ok(Answer::Refusal(refusal)) if refusal.removed) {
-            return self.mark_removed();
+            return self.0.removed.cancel();
         }
         let is_foreign = match &answer {
             Ok(Answer::Refusal(refusal)) => refusal.foreign,

@@ -149,7 +149,7 @@ impl Node {
             return Some(end);
         }
         let (waiter, result) = oneshot::channel();
-        self.0.queues.reads.send(waiter).await.ok()?;
+        self.0.reads.send(waiter).await.ok()?;
         self.0.removed.run_until_cancelled(result).await?.ok()
     }
 

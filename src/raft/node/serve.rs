@@ -231,7 +231,7 @@ impl<L: LeaseService> Connection<L> {
             let for_clients = MAX_CLIENT_REQUESTS - self.clients.available_permits();
             tokio::select! {
                 biased;
-                () = self.node.stopped() => return Ok(()),
+                () = self.node.tasks().stop.cancelled() => return Ok(()),
                 Some((number, response)) = answers.next() => {
                     write_frame(&mut out, number, &response);
                     while let Some(Some((number, response))) = answers.next().now_or_never() {
@@ -366,7 +366,7 @@ impl<L: LeaseService> Connection<L> {
             Ask::SavedTerm(_) => Answer::SavedTerm(node.log().saved_term()),
             Ask::Ping(_) => Answer::Pong(node.pong(self.from)),
             Ask::Removed(_) => {
-                node.mark_removed();
+                node.0.removed.cancel();
                 Answer::Pong(node.pong(self.from))
             }
             Ask::Snapshot(part) => self.snapshot(part).await?,
@@ -494,7 +494,7 @@ impl<L: LeaseService> Connection<L> {
             taken,
         };
         // During a shutdown the proposals are dropped, which fails the request.
-        let _ = self.node.0.queues.forwarded.send(forwarded).await;
+        let _ = self.node.0.forwarded.send(forwarded).await;
         let taken = result.await.map_err(stopped)?;
         Ok(Answer::Forwarded(Forwarded { taken, no_space }))
     }
@@ -522,7 +522,7 @@ impl<L: LeaseService> Connection<L> {
         if let Some(stall) = self.node.stall().filter(|_| part.offset == 0) {
             return Ok(refuse(stall));
         }
-        let (installer, from) = (self.node.installer().clone(), format!("{:x}", self.from));
+        let (installer, from) = (self.node.0.installer.clone(), format!("{:x}", self.from));
         let begun = self.snapshot.lock().take();
         if begun.is_none() && part.offset > 0 {
             return Ok(refuse("an earlier chunk of this snapshot was rejected"));

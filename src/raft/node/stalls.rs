@@ -237,7 +237,7 @@ pub(super) fn watch(node: &Node) {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     };
-    let tasks = node.supervisor().group(Group::Stalls);
+    let tasks = node.tasks().supervisor.group(Group::Stalls);
     tasks.spawn_on("stalls", &node.threads().monitor, check);
 }
 

@@ -1,6 +1,5 @@
 //! Accessors for the state of this member and its cluster, used by the server and by the rest of this module.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,7 +9,6 @@ use kv_api::kvpb::LogId;
 use kv_base::{Fault, Uptime};
 use kv_net::flow::Account;
 use kv_runtime::clock::Clock;
-use kv_runtime::supervisor::Supervisor;
 use kv_runtime::threads::Threads;
 use kv_state::cluster::Cluster;
 use kv_state::machine::Machine;
@@ -22,7 +20,6 @@ use tokio::sync::watch;
 
 use super::{Node, Stall, Stalls};
 use crate::apply::applier::{Adapter, OverQuota};
-use crate::apply::install::Installer;
 use crate::apply::{Applied, State};
 use crate::config::Timing;
 use crate::identity::Identity;
@@ -76,11 +73,6 @@ impl Node {
 
     pub fn threads(&self) -> &Threads {
         &self.0.tasks.threads
-    }
-
-    /// The supervisor of this member's tasks. The server starts its tasks there too.
-    pub fn supervisor(&self) -> &Supervisor {
-        &self.0.tasks.supervisor
     }
 
     pub fn tables(&self) -> &Arc<Tables> {
@@ -309,15 +301,6 @@ impl Node {
         self.0.removed.cancelled().await;
     }
 
-    pub(crate) fn mark_removed(&self) {
-        self.0.removed.cancel();
-    }
-
-    /// Returns once shutdown begins.
-    pub(crate) fn stopped(&self) -> impl Future<Output = ()> + Send + '_ {
-        self.0.tasks.stop.cancelled()
-    }
-
     pub(crate) fn raft(&self) -> &Raft<Types, Adapter> {
         &self.0.raft
     }
@@ -328,10 +311,6 @@ impl Node {
 
     pub(crate) fn state(&self) -> &Arc<State> {
         &self.0.state
-    }
-
-    pub(crate) fn installer(&self) -> &Arc<Installer> {
-        &self.0.installer
     }
 
     /// Stops the process because of a fatal fault.

@@ -231,7 +231,7 @@ impl Member {
     ) -> Result<(), Error> {
         // The other methods have caught up already. No v2 user is checked when an entry is applied.
         if method.access() != Access::RootUpToDate {
-            self.admin.read_index().await?;
+            self.node.read_index().await?;
         }
         if self.store.check_root(who)? || is_v2_root(self, credentials).await {
             Ok(())
@@ -267,17 +267,17 @@ impl Member {
     /// Waits until this member has applied all earlier changes of users and roles. Without a quorum, it continues with its
     /// own data, so that an operator can still take a backup.
     async fn update_permissions(&self, method: Method) -> Result<(), Error> {
-        let timeout = self.admin.timing().election * LEADERLESS_ELECTIONS;
-        let newest = self.admin.read_index();
+        let timeout = self.node.timing().election * LEADERLESS_ELECTIONS;
+        let newest = self.node.read_index();
         tokio::pin!(newest);
         let updated = loop {
             match tokio::time::timeout(timeout, &mut newest).await {
                 Ok(updated) => break updated,
-                Err(_) if self.admin.has_leader() => {}
+                Err(_) if self.node.has_leader() => {}
                 Err(_) => break Err(ApiError::NoLeader.into()),
             }
         };
-        if updated.is_ok() || self.admin.has_leader() {
+        if updated.is_ok() || self.node.has_leader() {
             return updated;
         }
         warn!(
@@ -300,7 +300,7 @@ impl Member {
             Tokens::Off => None,
             Tokens::Simple => self.store.bearer(token).await?,
             Tokens::Signed(jwt) => {
-                let now = self.admin.clock().wall_ms();
+                let now = self.node.clock().wall_ms();
                 if jwt.has_seen(token) {
                     jwt.bearer(token, now)
                 } else {

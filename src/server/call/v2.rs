@@ -22,7 +22,12 @@ pub(crate) const USERS: &str = "users";
 pub(crate) const ENABLED_FILE: &str = "enabled";
 
 pub(crate) fn read(member: &Member, name: &str) -> Option<String> {
-    member.store.v2_value(&auth_path(name))
+    member
+        .node
+        .machine()
+        .v2
+        .read(&auth_path(name))
+        .map(str::to_string)
 }
 
 pub(crate) fn is_enabled(member: &Member) -> bool {

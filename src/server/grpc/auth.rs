@@ -6,7 +6,7 @@ use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::*;
 use kv_api::kvpb;
 use kv_state::auth::{Caller, Who};
-use kv_state::machine::Command;
+use kv_state::machine::{Command, Machine};
 
 use super::{Result, expect_reply};
 use crate::call::Call;
@@ -90,13 +90,15 @@ pub(crate) async fn user_get(
     call: &Call,
     request: AuthUserGetRequest,
 ) -> Result<AuthUserGetResponse> {
-    let roles = call.member.store.user(&call.who, &request.name).await?;
+    let query = |machine: &Machine| machine.user_get(&call.who, &request.name);
+    let roles = call.member.store.read(query).await?;
     let header = Some(call.member.header());
     Ok(AuthUserGetResponse { header, roles })
 }
 
 pub(crate) async fn user_list(call: &Call, _: AuthUserListRequest) -> Result<AuthUserListResponse> {
-    let users = call.member.store.users(&call.who).await?;
+    let query = |machine: &Machine| machine.user_list(&call.who);
+    let users = call.member.store.read(query).await?;
     let header = Some(call.member.header());
     Ok(AuthUserListResponse { header, users })
 }
@@ -105,13 +107,15 @@ pub(crate) async fn role_get(
     call: &Call,
     request: AuthRoleGetRequest,
 ) -> Result<AuthRoleGetResponse> {
-    let perm = call.member.store.role(&call.who, &request.role).await?;
+    let query = |machine: &Machine| machine.role_get(&call.who, &request.role);
+    let perm = call.member.store.read(query).await?;
     let header = Some(call.member.header());
     Ok(AuthRoleGetResponse { header, perm })
 }
 
 pub(crate) async fn role_list(call: &Call, _: AuthRoleListRequest) -> Result<AuthRoleListResponse> {
-    let roles = call.member.store.roles(&call.who).await?;
+    let query = |machine: &Machine| machine.role_list(&call.who);
+    let roles = call.member.store.read(query).await?;
     let header = Some(call.member.header());
     Ok(AuthRoleListResponse { header, roles })
 }
@@ -148,7 +152,7 @@ async fn issue_token(call: &Call, name: String, revision: u64) -> Result<String,
     match &call.member.logins.tokens {
         Tokens::Off => Err(ApiError::AuthFailed.into()),
         Tokens::Signed(jwt) => {
-            let (now, client) = (call.member.admin.clock().wall_ms(), call.account());
+            let (now, client) = (call.member.node.clock().wall_ms(), call.account());
             jwt.run(client, move |jwt| jwt.sign(&name, revision, now))
                 .await
         }

@@ -39,7 +39,7 @@ async fn change(call: &Call, change: Change, new_id: u64) -> Result<Vec<Member>>
         new_id,
         ..MemberChange::default()
     };
-    call.member.admin.change_members(change).await?;
+    call.member.node.change_members(change).await?;
     let mut members = call.member.admin.members();
     // A member that has removed itself is still in its own member list, so filter it out.
     members.retain(|member| Some(member.id) != removed);
@@ -49,7 +49,7 @@ async fn change(call: &Call, change: Change, new_id: u64) -> Result<Vec<Member>>
 pub(crate) async fn add(call: &Call, mut request: MemberAddRequest) -> Result<MemberAddResponse> {
     check_urls(&request.peer_ur_ls)?;
     trim(&mut request.peer_ur_ls);
-    let seconds = call.member.admin.clock().wall_ms() / 1000;
+    let seconds = call.member.node.clock().wall_ms() / 1000;
     let id = cluster::added_member_id(&request.peer_ur_ls, seconds);
     let members = change(call, Change::Add(request), id).await?;
     Ok(MemberAddResponse {
@@ -74,7 +74,7 @@ pub(crate) async fn update(
 ) -> Result<MemberUpdateResponse> {
     trim(&mut request.peer_ur_ls);
     if let Err(invalid) = check_urls(&request.peer_ur_ls) {
-        call.member.admin.cluster().check_member(request.id)?;
+        call.member.node.cluster().check_member(request.id)?;
         return Err(invalid.into());
     }
     let members = change(call, Change::Update(request), 0).await?;
@@ -84,7 +84,7 @@ pub(crate) async fn update(
 
 pub(crate) async fn list(call: &Call, request: MemberListRequest) -> Result<MemberListResponse> {
     if request.linearizable {
-        call.member.admin.read_index().await?;
+        call.member.node.read_index().await?;
     }
     let members = call.member.admin.members();
     let header = Some(call.member.header_at(0));

@@ -14,8 +14,8 @@ pub(crate) async fn downgrade(
     call: &mut Call,
     request: DowngradeRequest,
 ) -> Result<DowngradeResponse> {
-    call.member.admin.read_index().await?;
-    let cluster = call.member.admin.cluster();
+    call.member.node.read_index().await?;
+    let cluster = call.member.node.cluster();
     let (current, active) = (cluster.version().to_string(), cluster.downgrade().enabled);
     let action = DowngradeAction::try_from(request.action);
     let target = downgrade_target(&request.version, &current, active);

@@ -56,7 +56,7 @@ pub(crate) async fn range(call: &mut Call, request: RangeRequest) -> Result<Enco
 
 async fn read(call: &mut Call, request: &RangeRequest) -> Result<Found, Error> {
     let member = &call.member;
-    if !request.serializable && member.admin.is_learner() {
+    if !request.serializable && member.node.is_learner() {
         return Err(ApiError::NotSupportedForLearner.into());
     }
     mvcc::check_range(request)?;

@@ -73,7 +73,7 @@ pub(crate) async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<Lease
     } = call;
     // Check the user first, because an anonymous client must not reserve memory.
     member.store.allow_user(who).await?;
-    let count = member.store.lease_count();
+    let count = member.node.machine().lessor.len();
     if memory.reserve(count * LISTED_BYTES, 0).is_err() {
         memory.retry().await?;
     }

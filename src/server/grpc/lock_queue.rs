@@ -243,7 +243,7 @@ impl Attempt<'_> {
                 () = self.cancelled.cancelled() => return Err(ApiError::Canceled.into()),
                 () = self.client.call.member.stop.cancelled() => return Err(ApiError::Stopped.into()),
                 own = turn.wait_until_first() => own?,
-                error = self.client.call.member.admin.stalls().stuck() => return Err(error.into()),
+                error = self.client.call.member.node.stalls().stuck() => return Err(error.into()),
                 () = self.keep_alive() => RangeResponse::default(),
             };
             let kv = own.kvs.first().ok_or(Unlisted::SessionExpired)?;

@@ -55,11 +55,11 @@ pub(crate) async fn move_leader(
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse> {
     let member = &call.member;
-    if !member.admin.is_leader() {
+    if !member.node.is_leader() {
         return Err(ApiError::NotLeader.into());
     }
     if request.target_id != member.identity().member_id {
-        member.admin.transfer_leader(request.target_id).await?;
+        member.node.transfer_leader(request.target_id).await?;
     }
     let header = member.optional_header();
     Ok(MoveLeaderResponse { header })
@@ -73,6 +73,6 @@ pub(crate) async fn follow(call: &mut Call, request: FollowRequest) -> Result<Fo
     }
     Ok(FollowResponse {
         header: Some(call.member.header()),
-        incarnation: call.member.admin.cluster().incarnation(),
+        incarnation: call.member.node.cluster().incarnation(),
     })
 }

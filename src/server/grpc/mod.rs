@@ -158,7 +158,7 @@ impl Grpc {
         let deadline = timeout.map(|timeout| Instant::now() + timeout);
         let call = Call::new(member, remote, headers, deadline);
         let admit = || -> Result<Charge> {
-            if member.admin.is_learner() && !method.is_for_learners() {
+            if member.node.is_learner() && !method.is_for_learners() {
                 return Err(ApiError::NotSupportedForLearner.into());
             }
             call_metrics::note_version(headers, method.shape() == Shape::Unary)?;

@@ -27,7 +27,7 @@ const LEASE_BYTES: usize = 32;
 
 /// Waits until the memory for sending a snapshot is reserved.
 pub(crate) async fn reserve(call: &mut Call) -> Result<()> {
-    let bytes = BUFFER_BYTES + call.member.store.lease_count() * LEASE_BYTES;
+    let bytes = BUFFER_BYTES + call.member.node.machine().lessor.len() * LEASE_BYTES;
     Ok(call.memory.wait(bytes).await?)
 }
 

@@ -78,7 +78,7 @@ fn cut(call: &Call, method: Method, needs_leader: bool) -> Option<EarlyEnd> {
         tokio::select! {
             () = member.stop.cancelled(), if is_endless => ApiError::Stopped.into(),
             status = member.leader_lost(method), if needs_leader => status,
-            error = member.admin.stalls().stuck(), if is_watch && !needs_leader => error.into(),
+            error = member.node.stalls().stuck(), if is_watch && !needs_leader => error.into(),
             Some(()) = expired => Unlisted::ContextDeadline.into(),
         }
     }))

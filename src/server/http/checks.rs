@@ -118,17 +118,17 @@ async fn check(member: &Member, kind: &str, name: &str) -> Result<(), String> {
             Err("this member is starting and does not accept clients yet".to_string())
         }
         "data_corruption" => {
-            let corrupt = member.admin.cluster().has_alarm(AlarmType::Corrupt);
+            let corrupt = member.node.cluster().has_alarm(AlarmType::Corrupt);
             let raised = "alarm activated: CORRUPT".to_string();
             (!corrupt).then_some(()).ok_or(raised)
         }
         "linearizable_read" => {
             check_progress(member, false).map_err(|stall| stall.to_string())?;
-            let read = member.admin.read_index().await;
+            let read = member.node.read_index().await;
             read.map_err(|error| error.to_string())
         }
         "non_learner" => {
-            let learner = member.admin.status().is_learner;
+            let learner = member.node.status().is_learner;
             let refused = "not supported for learner".to_string();
             (!learner).then_some(()).ok_or(refused)
         }
@@ -139,7 +139,7 @@ async fn check(member: &Member, kind: &str, name: &str) -> Result<(), String> {
 /// Fails if the member is stalled. A serializable read does not need the log, so its check fails only if a thread is
 /// blocked.
 fn check_progress(member: &Member, is_serializable: bool) -> Result<(), Stall> {
-    match member.admin.stall() {
+    match member.node.stall() {
         Some(stall) if stall == Stall::Thread || !is_serializable => Err(stall),
         _ => Ok(()),
     }
@@ -182,11 +182,11 @@ async fn unhealthy_reason(member: Option<&Member>, query: &str) -> Option<String
     if let Some(damage) = member.and_then(|member| member.admin.damage()) {
         return Some(format!("DAMAGED:{damage}"));
     }
-    let Some(member) = member.filter(|member| member.admin.has_leader()) else {
+    let Some(member) = member.filter(|member| member.node.has_leader()) else {
         warn!("serving /health false; no leader");
         return Some("RAFT NO LEADER".to_string());
     };
-    let error = member.admin.read_index().await.err()?;
+    let error = member.node.read_index().await.err()?;
     warn!(error = %error, "serving /health false; the linearizable read failed");
     Some(format!("RANGE ERROR:{error}"))
 }

@@ -59,12 +59,12 @@ pub(crate) async fn metrics(
 impl Http {
     /// Go's expvar page.
     pub(super) fn variables(&self) -> Response<Body> {
-        let status = self.member.admin.status();
+        let status = self.member.node.status();
         let id = format!("{:x}", status.id);
         let leads = status.leader == status.id;
-        let progress = self.member.admin.progress().into_iter();
+        let progress = self.member.node.progress().into_iter();
         let progress = progress.map(|(id, matching)| {
-            let state = if self.member.admin.peers().is_silent(id) {
+            let state = if self.member.node.peers().is_silent(id) {
                 "StateProbe"
             } else {
                 "StateReplicate"
@@ -133,14 +133,14 @@ fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
 
 /// Updates the gauges that are computed only for a scrape.
 fn measure(member: &Member) {
-    metrics::TASKS.set(member.admin.threads().tasks() as i64);
+    metrics::TASKS.set(member.node.threads().tasks() as i64);
     member.tls.measure();
-    let incarnation = format!("{:x}", member.admin.cluster().incarnation());
+    let incarnation = format!("{:x}", member.node.cluster().incarnation());
     metrics::INCARNATION.reset();
     metrics::INCARNATION
         .with_label_values(&[&incarnation])
         .set(1);
-    let status = member.admin.status();
+    let status = member.node.status();
     metrics::PROPOSALS_COMMITTED.set(status.committed as i64);
     metrics::PROPOSALS_APPLIED.set(status.applied as i64);
     metrics::HAS_LEADER.set(i64::from(status.leader != 0));
@@ -154,7 +154,7 @@ fn measure(member: &Member) {
         metrics::ALARMS.with_label_values(&[&member, kind]).set(1);
     }
     metrics::KNOWN_PEERS.reset();
-    for known in member.admin.cluster().members() {
+    for known in member.node.cluster().members() {
         let labels = [format!("{:x}", status.id), format!("{:x}", known.id)];
         let labels = [labels[0].as_str(), labels[1].as_str()];
         metrics::KNOWN_PEERS.with_label_values(&labels).set(1);

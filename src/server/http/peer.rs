@@ -48,7 +48,7 @@ pub(crate) async fn serve(
     if path == peer_dialer::PATH {
         return route(&member, request, &remote, &path).await;
     }
-    let main = member.admin.threads().main.clone();
+    let main = member.node.threads().main.clone();
     let routed = async move { route(&member, request, &remote, &path).await };
     run_on(&main, routed).await
 }
@@ -114,7 +114,7 @@ fn members(member: &Member) -> Response<Body> {
     let rows = Vec::from_iter(list.iter().map(messages::Member::from));
     let text = format!("{}\n", json!(rows));
     let mut response = answer(StatusCode::OK, JSON, text);
-    let cluster = member.admin.cluster();
+    let cluster = member.node.cluster();
     let removed = Vec::from_iter(cluster.removed().map(|id| format!("{id:x}"))).join(",");
     let removed = HeaderValue::try_from(removed).expect("hex digits and commas");
     let headers = response.headers_mut();
@@ -158,9 +158,9 @@ async fn hash(member: &Member, request: Request<RequestBody>, remote: &Remote) -
 }
 
 async fn downgrade(member: &Member) -> Response<Body> {
-    let response = match member.admin.read_index().await {
+    let response = match member.node.read_index().await {
         Ok(()) => {
-            let enabled = member.admin.cluster().downgrade().enabled;
+            let enabled = member.node.cluster().downgrade().enabled;
             let kind = HeaderValue::from_static("text/plain");
             answer(StatusCode::OK, kind, enabled.to_string())
         }
@@ -189,13 +189,13 @@ async fn stop_if_founded_again(member: &Arc<Member>, (from, urls): (Identity, Ve
     let own = member.identity();
     let Some(url) = urls
         .first()
-        .filter(|_| member.admin.has_founded_without(from.member_id))
+        .filter(|_| member.node.has_founded_without(from.member_id))
     else {
         return;
     };
     // A restricted client could run a cluster with this ID. A cluster that was founded again has no users.
     let here = member.clone();
-    let has_users = run_on(&member.admin.threads().main, async move {
+    let has_users = run_on(&member.node.threads().main, async move {
         here.store.is_auth_enabled()
     });
     if member.tls.shares_a_ca && has_users.await {
@@ -208,7 +208,7 @@ async fn stop_if_founded_again(member: &Arc<Member>, (from, urls): (Identity, Ve
     };
     let found = member_list::find_at(&member.config, &member.tls.dialer, &urls);
     if from.cluster_id == own.cluster_id || found.await.is_ok_and(has_run_there) {
-        member.admin.end(&Fault::Outdated(format!(
+        member.node.end(&Fault::Outdated(format!(
             "unknown member {:x} at {url} has connected with the ID of this cluster: this member was started without \
              its data, or with an older copy, while the others were unreachable. Its files are kept, and have the only \
              copy of the writes that it has accepted since",
@@ -366,7 +366,7 @@ async fn promote(
         change: Some(Change::Promote(MemberPromoteRequest { id })),
         ..MemberChange::default()
     };
-    let changed = member.admin.change_members(change).await;
+    let changed = member.node.change_members(change).await;
     entry.finish(
         &changed
             .as_ref()

@@ -1,4 +1,4 @@
-//! [`Admin`], the handle for members, leadership, status, hashes and defragmentation. Its snapshots are in `export.rs`.
+//! [`Admin`], the handle for members, status, hashes and defragmentation. Its snapshots are in `export.rs`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,15 +6,11 @@ use std::time::{Duration, Instant};
 
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::{Member, StatusResponse};
-use kv_api::kvpb::MemberChange;
 use kv_base::release::VERSION;
 use kv_base::tables::Table;
 use kv_base::{Fault, disk_space, metrics, tables, text};
 use kv_net::flow::{Account, Workers};
-use kv_raft::{Identity, Node, Peers, Stall, Stalls, Status, Timing};
-use kv_runtime::clock::Clock;
-use kv_runtime::threads::Threads;
-use kv_state::cluster::Cluster;
+use kv_raft::Node;
 use kv_state::machine::Machine;
 use kv_state::machine::snapshot::Walk;
 use kv_state::mvcc::{HashKv, HashScan, Store};
@@ -41,42 +37,7 @@ pub(crate) struct Admin {
     engine_waits: Workers,
 }
 
-/// Offers methods of [`Node`] to the services. Consensus uses them too, so they are defined and documented there.
-macro_rules! from_node {
-    ($(fn $name:ident($($arg:ident: $kind:ty),*) $(-> $result:ty)?;)*) => {
-        $(pub(crate) fn $name(&self, $($arg: $kind),*) $(-> $result)? {
-            self.node.$name($($arg),*)
-        })*
-    };
-}
-
 impl Admin {
-    from_node! {
-        fn identity() -> Identity;
-        fn clock() -> &Arc<dyn Clock>;
-        fn timing() -> Timing;
-        fn threads() -> &Threads;
-        fn status() -> Status;
-        fn stall() -> Option<Stall>;
-        fn stalls() -> &Stalls;
-        fn end(fault: &Fault);
-
-        fn is_leader() -> bool;
-        fn has_leader() -> bool;
-        fn leader_age() -> Duration;
-        fn read_index() -> impl Future<Output = Result<(), Error>>;
-        fn transfer_leader(to: u64) -> impl Future<Output = Result<(), Error>>;
-
-        fn cluster() -> Arc<Cluster>;
-        fn is_learner() -> bool;
-        fn change_members(change: MemberChange) -> impl Future<Output = Result<(), Error>>;
-        fn peers() -> &Peers;
-        fn progress() -> Vec<(u64, u64)>;
-        fn appends() -> (u64, u64);
-
-        fn has_founded_without(from: u64) -> bool;
-    }
-
     pub(crate) fn new(node: Node, reclaimed: watch::Receiver<i64>) -> Arc<Admin> {
         Arc::new(Admin {
             node,
@@ -99,7 +60,7 @@ impl Admin {
 
     /// Returns the response to a Status request.
     pub(crate) fn report(&self) -> StatusResponse {
-        let (node, status) = (&self.node, self.status());
+        let (node, status) = (&self.node, self.node.status());
         let (db_size, live) = self.sizes();
         let mut response = node.query_local(|machine| machine.status(status.id, status.leader));
         response.errors.extend(self.damage());

@@ -1,7 +1,6 @@
 //! The state shared by all services, endpoints and tasks of a running member.
 //!
-//! Services use the handles [`Store`] and [`Admin`]. The [`Node`] behind them gives access to the state
-//! machine and the tables, so it is private to this module and its background [`tasks`].
+//! Services use [`Store`] for the data, [`Admin`] for maintenance, and [`Node`] for the cluster and its leader.
 
 mod admin;
 pub(crate) mod export;
@@ -43,7 +42,7 @@ pub(crate) struct Security {
 
 pub(crate) struct Member {
     pub(crate) config: Config,
-    node: Node,
+    pub(crate) node: Node,
     pub(crate) store: Store,
     pub(crate) admin: Arc<Admin>,
     pub(crate) hub: Hub,
@@ -81,7 +80,7 @@ impl Member {
         Member {
             config,
             store,
-            lease_ids: Ids::new(node.identity().member_id, admin.clock().wall_ms()),
+            lease_ids: Ids::new(node.identity().member_id, node.clock().wall_ms()),
             lock_keys: Mutex::default(),
             admin,
             node,

@@ -61,7 +61,7 @@ impl Running {
         let (hub, hub_task) = Hub::new(&node, config.max_receive_bytes(), config.leader_in_headers);
         let limits = ReclaimLimits::of(&config);
         let [clients, background, peers] = [Group::Clients, Group::Background, Group::Peers]
-            .map(|group| node.supervisor().group(group));
+            .map(|group| node.tasks().supervisor.group(group));
         let mut traces = None;
         if let Some(rate) = config.traces {
             let (tracer, export) = Traces::new(config.flags.clone(), rate, background.stop.clone());
@@ -180,7 +180,7 @@ impl Running {
 
     /// Returns when a task of the member has failed.
     pub(crate) async fn failed(&self) -> Fault {
-        self.node.supervisor().failed().await
+        self.node.tasks().supervisor.failed().await
     }
 
     fn serve_clients(&self, client: Vec<Bound>, client_http: Vec<Bound>) {

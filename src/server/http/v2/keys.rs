@@ -246,7 +246,8 @@ async fn get(
     account: &Arc<Account>,
 ) -> Result<Response<Body>, Refusal> {
     // Wait before the listing starts, because it keeps old nodes in memory. Its chunks never wait.
-    let bytes = member.store.v2_size(path).unwrap_or(SMALL_BYTES);
+    let bytes = member.node.machine().v2.read(path).map(str::len);
+    let bytes = bytes.unwrap_or(SMALL_BYTES);
     if let Err(error) = account.charge(Kind::Responses).wait(bytes).await {
         return Ok(unavailable(error));
     }
@@ -259,7 +260,7 @@ async fn get(
 
 /// A successful response with etcd's three index headers.
 fn respond(member: &Member, index: u64, body: Body) -> Response<Body> {
-    let status = member.admin.status();
+    let status = member.node.status();
     let mut response = answer(StatusCode::OK, JSON, Bytes::new());
     *response.body_mut() = body;
     let headers = response.headers_mut();
@@ -319,7 +320,7 @@ fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Bod
         QUEUED_EVENTS_ONCE
     });
     let sink = Box::new(move |event: &Arc<V2Event>| enqueue(&sender, &account, event));
-    let watch = member.store.v2_watch(&watch_options, sink)?;
+    let watch = member.node.machine().v2.watch(&watch_options, sink)?;
     let index = watch.index;
     let stopped = member.stop.clone().cancelled_owned();
     // The queue ends when the store drops the watcher, for example because the queue is full.
@@ -333,7 +334,7 @@ fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Bod
         let event = tokio::select! {
             biased;
             event = events.next() => Ok(event?),
-            _ = listener.member.admin.stalls().stuck() => Err(ApiError::NoLeader),
+            _ = listener.member.node.stalls().stuck() => Err(ApiError::NoLeader),
         };
         // If the event cannot be sent, abort the response. After a normal end, the client would wait again, and miss
         // it.

@@ -78,8 +78,8 @@ fn show(member: &Member, what: &str) -> Result<Response<Body>, HttpError> {
             format!("{{\"members\":[{}]}}\n", members.join(","))
         }
         "leader" => {
-            let leader = member.admin.status().leader;
-            let leader = member.admin.cluster().member(leader).map(print);
+            let leader = member.node.status().leader;
+            let leader = member.node.cluster().member(leader).map(print);
             let no_leader = (StatusCode::SERVICE_UNAVAILABLE, "During election".into());
             leader.ok_or(no_leader)? + "\n"
         }
@@ -122,7 +122,7 @@ async fn change(member: &Member, id: &str, change: Change, new_id: u64) -> Resul
         new_id,
         ..MemberChange::default()
     };
-    let Err(error) = member.admin.change_members(change).await else {
+    let Err(error) = member.node.change_members(change).await else {
         return Ok(());
     };
     Err(match error {
@@ -142,7 +142,7 @@ async fn change(member: &Member, id: &str, change: Change, new_id: u64) -> Resul
 
 fn missing(member: &Member, id: &str) -> HttpError {
     let number = u64::from_str_radix(id, 16).unwrap_or(0);
-    if member.admin.cluster().is_removed(number) {
+    if member.node.cluster().is_removed(number) {
         (
             StatusCode::GONE,
             format!("Member permanently removed: {id}"),
@@ -154,7 +154,7 @@ fn missing(member: &Member, id: &str) -> HttpError {
 
 async fn add(member: &Member, request: BufferedRequest) -> Result<Response<Body>, HttpError> {
     let urls = addresses(request)?;
-    let seconds = member.admin.clock().wall_ms() / 1000;
+    let seconds = member.node.clock().wall_ms() / 1000;
     let id = cluster::added_member_id(&urls, seconds);
     let added = MemberAddRequest {
         peer_ur_ls: urls.clone(),

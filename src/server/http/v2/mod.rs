@@ -91,7 +91,7 @@ async fn dispatch(member: &Arc<Member>, request: BufferedRequest, path: &str) ->
     let (page, rest) = rest.split_once('/').unwrap_or((rest, ""));
     // Permissions are checked only here, not when a write is applied. So this member needs the newest users and roles.
     if (!is_read || form::asks_for_quorum(request.uri().query().unwrap_or_default()))
-        && let Err(error) = member.admin.read_index().await
+        && let Err(error) = member.node.read_index().await
     {
         return match page {
             "keys" => keys::refuse(&raft_refusal(&error)),

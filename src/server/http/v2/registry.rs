@@ -90,8 +90,8 @@ fn is_entry(path: &str) -> bool {
 async fn token_exists(member: &Member, path: &str) -> bool {
     let token = path.split('/').nth(1).unwrap_or_default();
     let size = format!("{}{DIRECTORY}/{token}/_config/size", v2::KEYS);
-    let is_known = || member.store.v2_size(&size).is_some();
-    is_known() || member.admin.read_index().await.is_ok() && is_known()
+    let is_known = || member.node.machine().v2.read(&size).is_some();
+    is_known() || member.node.read_index().await.is_ok() && is_known()
 }
 
 async fn create(

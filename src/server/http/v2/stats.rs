@@ -21,8 +21,8 @@ pub(crate) fn serve(member: &Member, method: &Method, page: &str) -> Response<Bo
     }
     let text = match page {
         "self" => own(member),
-        "store" => member.store.v2_stats(),
-        _ if member.admin.is_leader() => followers(member),
+        "store" => member.node.machine().v2.stats(),
+        _ if member.node.is_leader() => followers(member),
         _ => return error_response(StatusCode::FORBIDDEN, "not current leader"),
     };
     answer(StatusCode::OK, JSON, text)
@@ -30,25 +30,25 @@ pub(crate) fn serve(member: &Member, method: &Method, page: &str) -> Response<Bo
 
 /// Returns the current wall-clock time minus `lasted`, formatted as a timestamp.
 fn since(member: &Member, lasted: Duration) -> String {
-    let now = member.admin.clock().wall_ms();
+    let now = member.node.clock().wall_ms();
     let start = Timestamp::from_millisecond(now - lasted.as_millis() as i64);
     start.unwrap_or(Timestamp::UNIX_EPOCH).to_string()
 }
 
 fn own(member: &Member) -> String {
-    let status = member.admin.status();
+    let status = member.node.status();
     let state = match status.leader {
         0 => "StateCandidate",
         leader if leader == status.id => "StateLeader",
         _ => "StateFollower",
     };
-    let clock = member.admin.clock();
-    let led = member.admin.leader_age();
+    let clock = member.node.clock();
+    let led = member.node.leader_age();
     let leader = match status.leader {
         0 => String::new(),
         leader => format!("{leader:x}"),
     };
-    let (sent, received) = member.admin.appends();
+    let (sent, received) = member.node.appends();
     format!(
         r#"{{"name":{},"id":"{:x}","state":"{state}","startTime":"{}","leaderInfo":{{"leader":"{leader}","uptime":"{}","startTime":"{}"}},"recvAppendRequestCnt":{received},"sendAppendRequestCnt":{sent}}}"#,
         json!(member.config.name),
@@ -61,7 +61,7 @@ fn own(member: &Member) -> String {
 
 fn followers(member: &Member) -> String {
     let ms = |seconds: f64| seconds * 1000.0;
-    let trips = member.admin.peers().trips();
+    let trips = member.node.peers().trips();
     let rows = trips.iter().map(|(id, trips)| {
         let latency = format!(
             r#"{{"current":{},"average":{},"standardDeviation":{},"minimum":{},"maximum":{}}}"#,

@@ -11,7 +11,8 @@ use crate::call::v2::{ENABLED_FILE, read};
 use crate::member::Member;
 
 pub(crate) fn names(member: &Member, directory: &str) -> Vec<String> {
-    member.store.v2_names(&auth_path(directory))
+    let names = member.node.machine().v2.names(&auth_path(directory));
+    names.collect()
 }
 
 /// Creates the v2 store's directories for users and roles, and its `enabled` file, unless that file exists.

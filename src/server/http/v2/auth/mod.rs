@@ -363,7 +363,7 @@ async fn hash(member: &Member, password: String) -> Result<String, HttpError> {
     let account = &Arc::<Account>::default();
     let hashed = member.logins.passwords.hash(account, password);
     // The permission is not checked again, so the request must not wait for long.
-    let hashed = tokio::time::timeout(member.admin.timing().request(), hashed).await;
+    let hashed = tokio::time::timeout(member.node.timing().request(), hashed).await;
     let hashed = hashed.unwrap_or_else(|_| Err(ApiError::Timeout.into()));
     hashed.map_err(|error| bad(&error.to_string()))
 }
