@@ -67,8 +67,4 @@ impl Role {
             contact: Mutex::default(),
         }
     }
-
-    pub(crate) fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.view.subscribe()
-    }
 }

@@ -5,8 +5,8 @@
 
 use kv_api::KeyRange;
 use kv_api::error::{ApiError, Error};
-use kv_state::auth::{Access, Secret, Who, tokens};
-use kv_state::machine::{Command, Machine};
+use kv_state::auth::{Access, Who, tokens};
+use kv_state::machine::Machine;
 
 use crate::Store;
 
@@ -14,17 +14,6 @@ impl Store {
     /// Returns true if authentication is enabled on this member.
     pub fn is_auth_enabled(&self) -> bool {
         self.node.machine().auth.is_enabled()
-    }
-
-    /// Returns whether authentication is enabled, and the revision of the users and roles.
-    pub async fn auth_status(&self) -> Result<(bool, u64), Error> {
-        let status = |machine: &Machine| (machine.auth.is_enabled(), machine.auth.revision());
-        self.node.query(status).await
-    }
-
-    /// The stored hash of a user's password.
-    pub async fn secret(&self, name: &str) -> Result<Secret, Error> {
-        self.node.query(|machine| machine.auth.secret(name)).await?
     }
 
     /// The user of a simple token. Another member may have issued it in an entry that is not applied here yet.
@@ -70,11 +59,6 @@ impl Store {
 
     pub async fn require_root(&self, who: &Who) -> Result<(), Error> {
         self.read(|machine| machine.auth.check_root(who)).await
-    }
-
-    pub async fn require_access(&self, who: &Who, command: &Command) -> Result<(), Error> {
-        let check = |machine: &Machine| machine.check_access(who, command);
-        self.read(check).await
     }
 
     /// Runs a linearizable query that can fail. It must check the permission, as those in `state/machine/read.rs` do.

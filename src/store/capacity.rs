@@ -34,18 +34,13 @@ fn adds_data(command: &Command) -> bool {
 }
 
 /// Stops the growth of the data at the memory limit.
+#[derive(Default)]
 pub(crate) struct GrowthLimit {
-    /// The second of the uptime in which Kubernetes' compaction key was last accepted at the memory limit.
+    /// The second of the uptime, counted from 1, in which Kubernetes' compaction key was last accepted at the memory limit.
     compaction_key_second: AtomicU64,
 }
 
 impl GrowthLimit {
-    pub(crate) fn new() -> GrowthLimit {
-        GrowthLimit {
-            compaction_key_second: AtomicU64::new(u64::MAX),
-        }
-    }
-
     /// Fails if a command adds data while the memory is full.
     pub(crate) fn admit(
         &self,
@@ -70,7 +65,7 @@ impl GrowthLimit {
         let is_other = |put: &PutRequest| {
             put.key != COMPACTION_KEY || put.value.len() > REVISION_DIGITS || put.ignore_value
         };
-        let second = node.clock().uptime().0.as_secs();
+        let second = node.clock().uptime().0.as_secs() + 1;
         matches!(command, Command::Txn(_))
             && command::sum_puts(command, |put| u64::from(is_other(put))) == 0
             && node.machine().check_access(&caller.who, command).is_ok()

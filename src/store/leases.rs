@@ -114,11 +114,8 @@ impl Store {
             user: Some(who.header(0)),
         };
         let here = || async { self.renew_here(&renewal).await.map(Answer::Renewed) };
-        match self
-            .node
-            .ask_leader(Ask::Renew(renewal.clone()), here)
-            .await?
-        {
+        let ask = Ask::Renew(renewal.clone());
+        match self.node.ask_leader(ask, here).await? {
             Answer::Renewed(response) => Ok(response.ttl),
             _ => Err(ApiError::LeaderChanged.into()),
         }
@@ -138,10 +135,8 @@ impl Store {
     pub fn scan_leases(&self) -> Uptime {
         let node = &self.node;
         let mut machine = node.machine_mut();
-        let late = self
-            .shared
-            .late_renewals
-            .take(node.term(), machine.auth.epoch());
+        let epoch = machine.auth.epoch();
+        let late = self.shared.late_renewals.take(node.term(), epoch);
         let now = node.clock().uptime();
         for id in late {
             machine.lessor.renew(id, now);

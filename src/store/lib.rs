@@ -71,7 +71,7 @@ impl Store {
         let shared = Arc::new(Shared {
             disk: Workers::new(processors.max(MIN_DISK_THREADS)),
             diverted_until: AtomicU64::new(0),
-            growth: GrowthLimit::new(),
+            growth: GrowthLimit::default(),
             quota: QuotaAlarm::new(),
             late_renewals: LateRenewals::default(),
             missed: AtomicU64::new(0),

@@ -388,10 +388,8 @@ impl Newcomer {
         let hello = Ask::Hello(Hello {
             non_founder: self.met_non_founder.load(Ordering::Relaxed),
         });
-        (
-            id,
-            ask_member(&*self.connect, self.own, id, Lane::Hello, hello).await,
-        )
+        let answer = ask_member(&*self.connect, self.own, id, Lane::Hello, hello);
+        (id, answer.await)
     }
 
     fn ask_all(

@@ -11,7 +11,7 @@ use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::{Member, MemberRemoveRequest};
 use kv_api::kvpb::joined::Obstacle;
 use kv_api::kvpb::member_change::Change;
-use kv_api::kvpb::{Join, Joined, MemberChange};
+use kv_api::kvpb::{Join, MemberChange};
 use kv_base::text::format_duration;
 use kv_state::cluster::Cluster;
 use kv_state::v2::store::auth_path;
@@ -33,21 +33,8 @@ const FOUNDS_ALONE: &str = "the first member would found a second, empty cluster
     with --join and the addresses of all members, and without --initial-cluster";
 
 impl MemberChanges {
-    /// Adds the joiner `id`, or returns the obstacle. Fails unless this member leads.
-    pub(super) async fn lead_join(
-        &self,
-        node: &Node,
-        id: u64,
-        join: &Join,
-    ) -> Result<Joined, Error> {
-        if !node.is_leader() {
-            return Err(ApiError::NoLeader.into());
-        }
-        let obstacle = self.add_joiner(node, id, join).await.err();
-        Ok(Joined { obstacle })
-    }
-
-    async fn add_joiner(&self, node: &Node, id: u64, join: &Join) -> Result<(), Obstacle> {
+    /// On the leader, adds the joiner `id`, or returns the obstacle.
+    pub(super) async fn admit(&self, node: &Node, id: u64, join: &Join) -> Result<(), Obstacle> {
         // The response to an earlier request was lost.
         if node.cluster().member(id).is_some() {
             return Ok(());

@@ -198,7 +198,9 @@ impl MemberChanges {
             Some(Change::Replace(id)) => {
                 cluster.check_member(*id)?;
                 cluster.check_new(change.new_id)?;
-                if !can_replace(node, *id) {
+                // A member that responds has not lost its data. The majority is needed because the new membership takes
+                // effect as soon as it is appended, and must then be committed.
+                if responds(node, *id) || !has_fit_majority(node) {
                     return Err(ApiError::Unhealthy.into());
                 }
             }
@@ -287,7 +289,7 @@ fn check_strict_add(
     urls: &[String],
     learner: bool,
     connected: usize,
-) -> Result<(), Error> {
+) -> Result<(), ApiError> {
     let own = format!("{:x}", node.identity().member_id);
     let safe = cluster.strict_add(learner, connected);
     safe.inspect_err(|error| {
@@ -298,8 +300,7 @@ fn check_strict_add(
             "rejecting member add request; {}",
             quorum_risk(*error, "majority")
         );
-    })?;
-    Ok(())
+    })
 }
 
 /// Fails if removing member `id` would endanger the quorum.
@@ -308,7 +309,7 @@ fn check_strict_remove(
     cluster: &Cluster,
     id: u64,
     connected: usize,
-) -> Result<(), Error> {
+) -> Result<(), ApiError> {
     let own = format!("{:x}", node.identity().member_id);
     let linked = responds(node, id);
     let mut safe = cluster.strict_remove(id, linked, connected);
@@ -323,15 +324,7 @@ fn check_strict_remove(
             "rejecting member remove request; {}",
             quorum_risk(*error, "all")
         );
-    })?;
-    Ok(())
-}
-
-/// Returns true if the member does not respond, and a majority of the voters is fit. A member that responds has not
-/// lost its data. The majority is needed because the new membership takes effect as soon as it is appended, and
-/// must then be committed.
-fn can_replace(node: &Node, id: u64) -> bool {
-    !responds(node, id) && has_fit_majority(node)
+    })
 }
 
 /// Returns true if a majority of the voters would commit the next entry soon.

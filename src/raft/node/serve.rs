@@ -15,8 +15,8 @@ use kv_api::etcdserverpb::{
 use kv_api::kvpb::joined::Obstacle;
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{
-    Append, Forward, Forwarded, Greeting, Introduction, LogEntry, PeerRequest, PeerResponse, Pong,
-    Proposal, Refusal, Renewal, RequestVote, SnapshotPart, TransferReply,
+    Append, Forward, Forwarded, Greeting, Introduction, Joined, LogEntry, PeerRequest,
+    PeerResponse, Pong, Proposal, Refusal, Renewal, RequestVote, SnapshotPart, TransferReply,
 };
 use kv_base::{Fault, metrics};
 use kv_runtime::blocking::{blocking, discard};
@@ -372,28 +372,29 @@ impl<L: LeaseService> Connection<L> {
             Ask::Snapshot(part) => self.snapshot(part).await?,
             Ask::Change(change) => {
                 let kind = change.change.clone();
-                let changed = self
-                    .on_main(async move |node| node.0.changes.lead_change(&node, &change).await);
-                let changed = changed.await?;
+                let lead = async move |node: Node| node.0.changes.lead_change(&node, &change).await;
+                let changed = self.on_main(lead).await?;
                 if let Some(Change::Begin(id) | Change::Replace(id)) = kind {
                     (self.log_join)(&format!("{id:x}"), Ok(()));
                 }
                 Answer::Changed(changed)
             }
             Ask::Join(join) => {
-                let (id, joiner) = (
-                    self.from,
-                    format!("{} {}", join.name, join.peer_urls.join(",")),
-                );
-                let joined = self
-                    .on_main(async move |node| node.0.changes.lead_join(&node, id, &join).await);
-                let joined = joined.await?;
-                match &joined.obstacle {
+                let joiner = format!("{} {}", join.name, join.peer_urls.join(","));
+                let id = self.from;
+                let obstacle = self.on_main(async move |node| {
+                    if !node.is_leader() {
+                        return Err(ApiError::NoLeader);
+                    }
+                    Ok(node.0.changes.admit(&node, id, &join).await.err())
+                });
+                let obstacle = obstacle.await?;
+                match &obstacle {
                     None => (self.log_join)(&joiner, Ok(())),
                     Some(Obstacle::Rejected(reason)) => (self.log_join)(&joiner, Err(reason)),
                     Some(Obstacle::Wait(_)) => {}
                 }
-                Answer::Joined(joined)
+                Answer::Joined(Joined { obstacle })
             }
             Ask::Hello(_) => Answer::Greeting(node.greet(self.from)),
             Ask::Renew(request) => {

@@ -67,8 +67,7 @@ pub(super) async fn watch(node: Node) {
 
 /// Stops this member for a repair, unless that would cost the quorum, or the new copy would not fit on the disk.
 async fn stop_if_damaged(node: &Node, has_warned: &mut bool) {
-    let is_dispensable = || node.other_voters_are_majority(|id| node.peers().is_fit(id));
-    let Some(damage) = node.tables().damage().filter(|_| is_dispensable()) else {
+    let Some(damage) = node.tables().damage().filter(|_| is_dispensable(node)) else {
         return;
     };
     let (space, bytes) = (node.0.space.free.clone(), node.tables().size());
@@ -84,9 +83,17 @@ async fn stop_if_damaged(node: &Node, has_warned: &mut bool) {
     }
     // Each damaged member reports itself as unfit before it asks. So of two, at least one learns of the other.
     node.ping_active_members().await;
-    if is_dispensable() {
+    if is_dispensable(node) {
         node.end(damage);
     }
+}
+
+/// Returns true if a majority of the voters are other members that are connected and fit.
+fn is_dispensable(node: &Node) -> bool {
+    let (own, peers) = (node.identity().member_id, node.peers());
+    let is_here = |id: u64| id != own && peers.is_connected(id) && peers.is_fit(id);
+    let voters: Vec<u64> = node.raft().voter_ids().collect();
+    voters.iter().filter(|id| is_here(**id)).count() > voters.len() / 2
 }
 
 /// Returns true if every quorum includes another voter whose disk is low. Once those disks were full, no deletion

@@ -55,15 +55,10 @@ impl Node {
         self.0.state.machine.write()
     }
 
-    /// Like [`Node::query_local`], but returns `None` if the store's lock is not free within `timeout`, for example
+    /// Like [`Node::machine`], but returns `None` if the store's lock is not free within `timeout`, for example
     /// while a long entry is applied.
-    pub fn try_query_local<T>(
-        &self,
-        timeout: Duration,
-        query: impl FnOnce(&Machine) -> T,
-    ) -> Option<T> {
-        let machine = self.0.state.machine.try_read_for(timeout)?;
-        Some(query(&machine))
+    pub fn try_machine(&self, timeout: Duration) -> Option<RwLockReadGuard<'_, Machine>> {
+        self.0.state.machine.try_read_for(timeout)
     }
 
     /// The members, alarms and versions as of the last applied entry. Never waits.
@@ -77,14 +72,6 @@ impl Node {
 
     pub fn tables(&self) -> &Arc<Tables> {
         &self.0.state.tables
-    }
-
-    /// Returns true if a majority of the voters are other members that are connected, and pass the `test`.
-    pub(super) fn other_voters_are_majority(&self, test: impl Fn(u64) -> bool) -> bool {
-        let (own, peers) = (self.0.identity.member_id, &self.0.peers);
-        let is_here = |id: u64| id != own && peers.is_connected(id) && test(id);
-        let voters: Vec<u64> = self.0.raft.voter_ids().collect();
-        voters.iter().filter(|id| is_here(**id)).count() > voters.len() / 2
     }
 
     pub fn identity(&self) -> Identity {
@@ -207,7 +194,7 @@ impl Node {
     }
 
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.0.role.leadership()
+        self.0.role.view.subscribe()
     }
 
     pub fn applied(&self) -> watch::Receiver<Applied> {

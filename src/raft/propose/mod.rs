@@ -75,7 +75,7 @@ pub(crate) struct Proposer {
 impl Proposer {
     /// Runs until the node stops. Callers that still wait then find their channel closed.
     pub(crate) async fn run(mut self) {
-        let mut route = self.role.leadership();
+        let mut route = self.role.view.subscribe();
         let mut queue = Queue::default();
         let mut in_flight = FuturesUnordered::<Submission>::new();
         let (mut is_paused, mut pause) = (false, FIRST_PAUSE);
@@ -211,7 +211,7 @@ impl Proposer {
         // Send the proposals on the connection for appends. A follower has no other use for it, because it sends no
         // entries to the leader.
         let link = self.links.to(leader, Lane::Append);
-        let mut leadership = self.role.leadership();
+        let mut leadership = self.role.view.subscribe();
         let (batch, waiters) = (batch.clone(), self.waiters.clone());
         async move {
             let answer = tokio::select! {

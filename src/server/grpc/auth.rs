@@ -78,7 +78,8 @@ pub(crate) async fn user_change_password(
 }
 
 pub(crate) async fn status(call: &Call, _: AuthStatusRequest) -> Result<AuthStatusResponse> {
-    let (enabled, auth_revision) = call.member.store.auth_status().await?;
+    let query = |machine: &Machine| (machine.auth.is_enabled(), machine.auth.revision());
+    let (enabled, auth_revision) = call.member.node.query(query).await?;
     Ok(AuthStatusResponse {
         header: Some(call.member.header()),
         enabled,
@@ -128,7 +129,8 @@ pub(crate) async fn authenticate(
     let (member, AuthenticateRequest { name, password }) = (&call.member, request);
     let password = passwords::significant(password);
     let token = loop {
-        let secret = member.store.secret(&name).await?;
+        let query = |machine: &Machine| machine.auth.secret(&name);
+        let secret = member.node.query(query).await??;
         let (revision, client) = (secret.revision, call.account());
         if !member
             .logins

@@ -11,7 +11,7 @@ use kv_net::flow::{Charge, Kind, convert};
 use kv_net::rpc::Method;
 use kv_net::rpc::message::decode;
 use kv_net::{keyless_methods, stream_methods};
-use kv_state::machine::Command;
+use kv_state::machine::{Command, Machine};
 use kv_state::mvcc;
 use kv_state::mvcc::Found;
 use prost::Message;
@@ -168,7 +168,8 @@ pub(crate) async fn compact(
     if !member.config.keep_history.is_zero() {
         // Check the permission now: `--keep-history` may postpone the compaction, which then runs without a check.
         let command = Command::Compaction(request);
-        member.store.require_access(&call.who, &command).await?;
+        let check = |machine: &Machine| machine.check_access(&call.who, &command);
+        member.store.read(check).await?;
     }
     let Some(revision) = keep_history::limit(member, request.revision).await? else {
         let header = Some(member.header());

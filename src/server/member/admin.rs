@@ -79,7 +79,7 @@ impl Admin {
 
     /// Updates the gauges of the store.
     pub(crate) fn measure(&self) {
-        self.node.try_query_local(LOCK_TIMEOUT, |machine| {
+        if let Some(machine) = self.node.try_machine(LOCK_TIMEOUT) {
             let store = &machine.store;
             metrics::KEYS.set(store.live_keys() as i64);
             metrics::CURRENT_REVISION.set(store.revision());
@@ -90,7 +90,7 @@ impl Admin {
             let values = metrics::BUDGETS.with_label_values(&["values"]);
             values.set(store.cache_bytes() as f64);
             metrics::STORE_WATCHERS.set(machine.v2.watchers() as i64);
-        });
+        }
     }
 
     /// Runs `work`, which waits for the storage engine, on a blocking thread.
