@@ -361,7 +361,7 @@ async fn until_pings(server: &Server, count: u64) {
 
 #[tokio::test]
 #[ignore = "full set: slow"]
-async fn new_watch_on_a_lagging_member_reports_no_old_events() {
+async fn new_watch_on_a_lagging_member_misses_no_later_write() {
     let cluster = Cluster::new("lagging-watch", &LONG_ELECTION_TIMEOUT).await;
     let (paused, other) = cluster.follower().await;
     let mut written = 0;
@@ -373,26 +373,27 @@ async fn new_watch_on_a_lagging_member_reports_no_old_events() {
                 .await;
             written += 1;
         }
-        // Keep the member paused, so that the writes become old. A watch may report writes that were acknowledged
-        // shortly before its request: within a heartbeat interval, or longer if the leader is slow.
-        until_pings(&cluster.servers[other], 5).await;
         cluster.servers[paused].signal("-CONT");
         // Create several watches at once, as a client does when it reconnects.
         let creates = stream::iter((0..3).map(|_| create(watch("k", ""))));
         let mut client = WatchClient::new(cluster.channels[paused].clone());
         let opened = client.watch(creates.chain(stream::pending())).await;
         let mut responses = opened.expect("a stream").into_inner();
+        // As in etcd, the watches may also get older events.
         for _ in 0..3 {
-            assert!(next_response(&mut responses).await.created);
+            while !next_response(&mut responses).await.created {}
         }
         cluster
             .change_at(other, Method::Put, put("k", 0, false))
             .await;
         written += 1;
-        for _ in 0..3 {
+        let mut waiting = vec![0, 1, 2];
+        while !waiting.is_empty() {
             let response = next_response(&mut responses).await;
-            let kv = response.events[0].kv.as_ref();
-            assert_eq!(kv.expect("a key").version, written);
+            let last = response.events.last().and_then(|event| event.kv.as_ref());
+            if last.expect("an event").version == written {
+                waiting.retain(|id| *id != response.watch_id);
+            }
         }
     }
 }
