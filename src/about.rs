@@ -5,9 +5,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use kv_cli::complete::shells;
-use kv_cli::failure::Failure;
-use kv_cli::voice::Voice;
-use kv_cli::{examples, help, parse};
+use kv_cli::{Failure, Voice, examples, help, parse};
 
 use crate::{manual, programs};
 

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, Command, CommandFactory};
+use kv_cli::Voice;
 use kv_cli::complete::shells::PartialLine;
 use kv_cli::complete::{Candidate, Cursor, shells};
-use kv_cli::voice::Voice;
 use kv_ctl::Ctl;
 use kv_server::discovery::serve;
 use kv_server::flags;

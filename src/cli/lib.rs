@@ -1,7 +1,7 @@
 //! What the command lines share: parsing, help, completion, errors and terminal output.
 //!
 //! Under etcd's names, a program prints etcd's bytes. Under the name `kv`, exit codes and piped output stay the same, and
-//! only what people read differs ([`voice`]). [`driver`] runs a command line from its arguments to its exit code.
+//! only what people read differs ([`Voice`]). [`driver`] runs a command line from its arguments to its exit code.
 
 #![expect(
     clippy::disallowed_methods,
@@ -12,12 +12,12 @@ pub mod about;
 pub mod advice;
 pub mod complete;
 pub mod definition;
-pub mod diagnostics;
+mod diagnostics;
 pub mod driver;
 pub mod examples;
-pub mod failure;
-pub mod format;
-pub mod go_flag;
+mod failure;
+mod format;
+mod go_flag;
 pub mod headers;
 pub mod help;
 pub mod parse;
@@ -25,16 +25,19 @@ pub mod password;
 pub mod progress;
 pub mod table;
 pub mod terminal;
-pub mod voice;
+mod voice;
 
 use std::fmt::Display;
 use std::io;
 use std::io::Write;
 use std::process::ExitCode;
 
-use failure::{Exit, Failure};
+pub use diagnostics::Diagnostics;
+pub use failure::{Exit, Failure};
+pub use format::Format;
+pub use go_flag::GoFlag;
 use terminal::{Colour, Terminal};
-use voice::Voice;
+pub use voice::{OWN, Voice};
 
 /// Prints the error, if any, and returns the exit code.
 pub fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
-use kv_cli::failure::{Exit, Failure};
-use kv_cli::progress;
+use kv_cli::{Exit, Failure, progress};
 use kv_client::{Client, Config};
 
 use crate::context::Context;

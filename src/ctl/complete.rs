@@ -8,8 +8,7 @@ use kv_api::etcdserverpb::{
 use kv_base::text::go;
 use kv_cli::complete::keys::{MAX_CANDIDATES, keys};
 use kv_cli::complete::{Candidate, Cursor};
-use kv_cli::driver;
-use kv_cli::voice::Voice;
+use kv_cli::{Voice, driver};
 use kv_client::{Client, Config};
 
 use crate::flags::Globals;

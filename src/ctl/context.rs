@@ -8,11 +8,9 @@ use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
 use kv_base::text::quote_bytes_for_shell;
-use kv_cli::failure::{Exit, Failure};
-use kv_cli::format::Format;
 use kv_cli::parse::Line;
 use kv_cli::terminal::Terminal;
-use kv_cli::voice::Voice;
+use kv_cli::{Exit, Failure, Format, Voice};
 use kv_client::{Client, Config};
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::{Level, tool};

@@ -6,11 +6,9 @@ use std::time::Duration;
 
 use clap::{Arg, Args, Command};
 use kv_base::text::{format_duration, go};
-use kv_cli::definition;
 use kv_cli::definition::Kind;
-use kv_cli::failure::{Exit, Failure};
 use kv_cli::parse::Line;
-use kv_cli::voice::{OWN, Voice};
+use kv_cli::{Exit, Failure, OWN, Voice, definition};
 use kv_net::{Dialer, tls};
 use kv_runtime::telemetry::{Level, tool};
 

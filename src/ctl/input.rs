@@ -3,8 +3,8 @@
 use std::io::BufRead;
 
 use kv_base::text::go;
-use kv_cli::failure::{Exit, Failure};
 pub(crate) use kv_cli::password::ask as ask_password;
+use kv_cli::{Exit, Failure};
 
 /// Asks on standard error, and fails unless the user answers yes.
 pub(crate) fn confirm(question: &str, input: &mut impl BufRead) -> Result<(), Failure> {

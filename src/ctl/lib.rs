@@ -11,14 +11,14 @@ mod child;
 mod commands;
 pub mod complete;
 mod console;
-pub mod context;
+mod context;
 mod decode;
 pub mod doctor;
 mod done;
-pub mod flags;
+mod flags;
 mod input;
 mod long_call;
-pub mod render;
+mod render;
 mod shell;
 mod v2;
 
@@ -26,12 +26,11 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use context::Context;
-use flags::Globals;
-use kv_cli::failure::{Exit, Failure};
+pub use context::{Context, Settings};
+pub use flags::Globals;
 use kv_cli::help::Group;
-use kv_cli::voice::Voice;
-use kv_cli::{about, definition, driver, examples, parse};
+use kv_cli::{Exit, Failure, Voice, about, definition, driver, examples, parse};
+pub use render::{JsonStyle, Page, Render, RenderOptions, render};
 
 /// The command line.
 #[derive(Debug, Parser)]

@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 
 use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
 use kv_base::text::human_size;
-use kv_cli::failure::Failure;
-use kv_cli::progress;
+use kv_cli::{Failure, progress};
 use kv_client::Client;
 
 use crate::context::Context;

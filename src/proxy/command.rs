@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use kv_base::text::go;
-use kv_cli::failure::Failure;
-use kv_cli::{driver, parse};
+use kv_cli::{Failure, driver, parse};
 
 /// Proxy between a cluster and many clients
 #[derive(Debug, Parser)]

@@ -34,9 +34,8 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
-use kv_cli::failure::Failure;
 use kv_cli::terminal::Terminal;
-use kv_cli::voice::Voice;
+use kv_cli::{Failure, Voice};
 use kv_runtime::telemetry;
 
 use self::command::Program;

@@ -4,8 +4,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_cli::failure::Failure;
-use kv_cli::voice::Voice;
+use kv_cli::{Failure, Voice};
 use kv_client::{Client, Config, Keepalive};
 use kv_net::dns::SrvRecord;
 use kv_net::{Bound, Dialer, Settings, Url, tls};

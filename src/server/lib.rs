@@ -46,8 +46,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use kv_base::release::{ARCH, VERSION};
-use kv_cli::failure::Failure;
-use kv_cli::voice::Voice;
+use kv_cli::{Failure, Voice};
 use kv_net::rpc::body;
 use kv_runtime::threads::Threads;
 use kv_runtime::{task, telemetry, threads};

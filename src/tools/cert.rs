@@ -11,9 +11,7 @@ use std::process::ExitCode;
 use std::{fs, io};
 
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum, ValueHint, value_parser};
-use kv_cli::failure::Failure;
-use kv_cli::help;
-use kv_cli::voice::Voice;
+use kv_cli::{Failure, Voice, help};
 use kv_net::tls::{ClusterKey, is_from_client_ca, is_key_of};
 
 /// File modes.

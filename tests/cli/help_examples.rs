@@ -5,8 +5,7 @@ use std::process::{Command, Stdio};
 
 use clap::CommandFactory;
 use clap::error::ErrorKind::{InvalidValue, ValueValidation};
-use kv_cli::definition;
-use kv_cli::parse;
+use kv_cli::{definition, parse};
 
 use crate::harness::shell::{run, text, without_colours};
 use crate::harness::{TempDir, binary};
@@ -192,7 +191,7 @@ fn pass_defaults(path: &[&clap::Command]) -> usize {
 #[test]
 fn each_flag_accepts_its_default() {
     let programs = [
-        kv_ctl::program(kv_cli::voice::Voice::Own),
+        kv_ctl::program(kv_cli::Voice::Own),
         kv_proxy::command(),
         kv_server::discovery::serve::command(),
         kv_tools::adopt::command(),

@@ -11,9 +11,7 @@ use kv_api::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
 use kv_base::text::go;
-use kv_cli::failure::{Exit, Failure};
-use kv_cli::progress;
-use kv_cli::voice::Voice;
+use kv_cli::{Exit, Failure, Voice, progress};
 use kv_client::{Client, Endpoint, prefix_end};
 use kv_runtime::task;
 use parking_lot::Mutex;

@@ -8,9 +8,7 @@ use indicatif::ProgressBar;
 use kv_api::etcdserverpb::{CompactionRequest, StatusResponse};
 use kv_api::kvpb::RevisionAtRequest;
 use kv_base::text::go;
-use kv_cli::failure::Failure;
-use kv_cli::progress;
-use kv_cli::voice::Voice;
+use kv_cli::{Failure, Voice, progress};
 use kv_client::Client;
 
 use crate::arguments::text;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use kv_cli::failure::Failure;
+use kv_cli::Failure;
 use kv_client::Client;
 use kv_net::{Bound, Url};
 use tokio_util::sync::CancellationToken;

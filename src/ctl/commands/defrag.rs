@@ -3,7 +3,7 @@
 use clap::Args;
 use kv_api::etcdserverpb::DefragmentRequest;
 use kv_base::text::format_duration;
-use kv_cli::failure::Failure;
+use kv_cli::Failure;
 use kv_client::Client;
 
 use crate::commands::endpoint::endpoints;

@@ -1,10 +1,8 @@
 //! `doctor`: finds problems of a cluster, with evidence and a fix for each.
 
 use clap::Args;
-use kv_cli::failure::Failure;
-use kv_cli::format::Format;
 use kv_cli::terminal::{Colour, Terminal};
-use kv_cli::{progress, terminal};
+use kv_cli::{Failure, Format, progress, terminal};
 use serde_json::Value;
 
 use crate::context::Context;

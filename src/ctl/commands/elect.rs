@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use clap::Args;
-use kv_cli::failure::Failure;
+use kv_cli::Failure;
 use kv_client::{Observer, Session};
 
 use crate::commands::lock::StopSignals;

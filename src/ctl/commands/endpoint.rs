@@ -10,9 +10,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_base::text::table::Grid;
 use kv_base::text::{format_duration, go};
-use kv_cli::failure::Failure;
-use kv_cli::format::Format;
-use kv_cli::progress;
+use kv_cli::{Failure, Format, progress};
 use kv_client::Client;
 use kv_runtime::task;
 use serde_json::{Value, json};

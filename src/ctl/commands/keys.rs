@@ -5,8 +5,7 @@ use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use kv_api::etcdserverpb::{RangeRequest, RangeResponse};
-use kv_cli::failure::Failure;
-use kv_cli::format::Format;
+use kv_cli::{Failure, Format};
 use kv_client::history;
 use serde_json::Value;
 

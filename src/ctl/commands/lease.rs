@@ -10,9 +10,7 @@ use kv_api::etcdserverpb::{
     ResponseHeader,
 };
 use kv_base::text::go;
-use kv_cli::failure::{Exit, Failure};
-use kv_cli::format::Format;
-use kv_cli::voice::Voice;
+use kv_cli::{Exit, Failure, Format, Voice};
 use prost::Message;
 use serde_json::{Map, Value, json};
 

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use kv_api::etcdserverpb::RangeResponse;
-use kv_cli::failure::{Exit, Failure};
-use kv_cli::progress;
-use kv_cli::voice::Voice;
+use kv_cli::{Exit, Failure, Voice, progress};
 use kv_client::{Error, QueueEntry, Session};
 use rustix::process;
 use rustix::process::Pid;

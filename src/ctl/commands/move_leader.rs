@@ -4,8 +4,7 @@ use std::ffi::OsString;
 
 use clap::Args;
 use kv_api::etcdserverpb::{MoveLeaderRequest, StatusRequest};
-use kv_cli::failure::Failure;
-use kv_cli::voice::Voice;
+use kv_cli::{Failure, Voice};
 
 use crate::commands::member::member_id;
 use crate::context::Context;

@@ -1,8 +1,7 @@
 //! `options`: lists the global flags.
 
 use clap::Args;
-use kv_cli::failure::Failure;
-use kv_cli::help;
+use kv_cli::{Failure, help};
 
 use crate::context::Context;
 

@@ -9,9 +9,7 @@ use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{LeaseGrantRequest, PutRequest, PutResponse};
 use kv_base::text::{go, human_size, parse_duration};
 use kv_cli::definition::EXPECTED;
-use kv_cli::failure::Failure;
-use kv_cli::progress;
-use kv_cli::voice::OWN;
+use kv_cli::{Failure, OWN, progress};
 use prost::Message;
 use serde_json::Value;
 

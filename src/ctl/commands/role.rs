@@ -12,7 +12,7 @@ use kv_api::etcdserverpb::{
     AuthRoleRevokePermissionRequest,
 };
 use kv_base::text::go;
-use kv_cli::failure::Failure;
+use kv_cli::Failure;
 use kv_client::prefix_end;
 use prost::Message;
 use serde_json::Value;

@@ -14,9 +14,7 @@ use indicatif::ProgressBar;
 use kv_api::etcdserverpb::SnapshotResponse;
 use kv_api::snapshot::{DIGEST_BYTES, has_digest};
 use kv_base::text::{format_duration, human_size};
-use kv_cli::failure::{Exit, Failure};
-use kv_cli::voice::Voice;
-use kv_cli::{progress, voice};
+use kv_cli::{Exit, Failure, OWN, Voice, progress};
 use kv_client::Responses;
 use kv_runtime::telemetry::{Level, tool};
 use rustix::fs::{Advice, fadvise};
@@ -50,7 +48,7 @@ struct Save {
     path: OsString,
 
     /// Format of the file: `native` is the server's own, and `etcd` can be restored by etcd 3.5 to 3.7 and by kv
-    #[arg(long, value_name = "string", default_value = "native", help_heading = voice::OWN)]
+    #[arg(long, value_name = "string", default_value = "native", help_heading = OWN)]
     format: String,
 }
 

@@ -2,8 +2,7 @@
 
 use clap::Args;
 use kv_cli::about::{API_VERSION, VERSION};
-use kv_cli::failure::Failure;
-use kv_cli::voice::Voice;
+use kv_cli::{Failure, Voice};
 
 use crate::context::Context;
 

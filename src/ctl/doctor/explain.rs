@@ -9,8 +9,7 @@ use kv_api::error::{ApiError, Unlisted};
 use kv_api::etcdserverpb::{
     AuthRoleGetRequest, AuthUserGetRequest, AuthUserListRequest, StatusResponse,
 };
-use kv_cli::diagnostics::Diagnostics;
-use kv_cli::failure::Failure;
+use kv_cli::{Diagnostics, Failure};
 use kv_client::{Client, Config};
 
 use super::cluster::{Cluster, has_full_disk, own_certificate};

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use clap::Command;
 use kv_base::text::go;
+use kv_cli::Voice;
 use kv_cli::complete::shells::PartialLine;
 use kv_cli::complete::{Candidate, Cursor};
-use kv_cli::voice::Voice;
 use kv_client::Config;
 use rustyline::completion::Pair;
 use rustyline::highlight::Highlighter;

@@ -15,9 +15,8 @@ use std::sync::atomic::AtomicBool;
 
 use clap::Args;
 use complete::Completer;
-use kv_cli::failure::Failure;
-use kv_cli::parse;
 use kv_cli::parse::Line;
+use kv_cli::{Failure, parse};
 use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
 use rustyline::{CompletionType, Editor};

@@ -1,8 +1,7 @@
 //! The v2 commands `user`, `role` and `auth`.
 
 use http::Method;
-use kv_cli::failure::Failure;
-use kv_cli::say;
+use kv_cli::{Failure, say};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

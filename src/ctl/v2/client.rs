@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full};
 use kv_base::text::go;
-use kv_cli::failure::{Exit, Failure};
+use kv_cli::{Exit, Failure};
 use kv_client::discover;
 use kv_net::{Address, Dialer, Scheme, Target, tls};
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use http::Method;
-use kv_cli::failure::Failure;
+use kv_cli::Failure;
 use serde::{Deserialize, Serialize};
 
 use super::client::{Client, Error, HttpRequest, Reply, escape};

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use http::Method;
-use kv_cli::failure::{Exit, Failure};
-use kv_cli::say;
+use kv_cli::{Exit, Failure, say};
 use serde_json::{Value, json};
 
 use super::client::{Client, Error, HttpRequest, Member};

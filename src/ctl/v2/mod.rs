@@ -19,8 +19,7 @@ mod watch;
 use std::ffi::OsString;
 use std::fmt::Display;
 
-use kv_cli::failure::{Exit, Failure};
-use kv_cli::{about, driver};
+use kv_cli::{Exit, Failure, about, driver};
 
 use self::line::{Action, Line};
 

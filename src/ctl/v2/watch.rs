@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use kv_cli::failure::Failure;
+use kv_cli::Failure;
 use tokio::process::Command;
 
 use super::client::{Client, HttpRequest};

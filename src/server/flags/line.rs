@@ -1,7 +1,7 @@
 //! Parses the command line with the syntax and error messages of Go's `flag` package.
 
 use kv_base::text::go;
-use kv_cli::go_flag::GoFlag;
+use kv_cli::GoFlag;
 use kv_cli::parse::closest;
 
 use super::{FLAGS, FlagValues, FoundFlag, Kind};

@@ -10,11 +10,8 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use kv_cli::failure::Failure;
-use kv_cli::voice::Voice;
-use kv_cli::{driver, parse};
-use kv_ctl::context::Context;
-use kv_ctl::flags::Globals;
+use kv_cli::{Failure, Voice, driver, parse};
+use kv_ctl::{Context, Globals};
 
 /// Move from etcd to kv, and back
 #[derive(Debug, Parser)]

@@ -40,11 +40,8 @@ use std::{fmt, io};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use kv_base::Fault;
 use kv_base::text::go;
-use kv_cli::failure::{Exit, Failure};
-use kv_cli::voice::Voice;
-use kv_cli::{driver, parse};
-use kv_ctl::context::Context;
-use kv_ctl::flags::Globals;
+use kv_cli::{Exit, Failure, Voice, driver, parse};
+use kv_ctl::{Context, Globals};
 use kv_runtime::signals::Signals;
 
 use self::bucket::Bucket;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use kv_base::text::quote_for_shell;
-use kv_cli::failure::Failure;
+use kv_cli::Failure;
 use kv_client::history::{self, Point};
 
 use super::catalog::{Catalog, Chain, History, Moment, start_of};

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use kv_base::text::format_duration;
-use kv_cli::failure::{Exit, Failure};
-use kv_cli::format::Format;
-use kv_ctl::context::Context;
+use kv_cli::{Exit, Failure, Format};
+use kv_ctl::Context;
 use serde_json::{Value, json};
 
 use super::bucket::Bucket;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use kv_cli::failure::Failure;
+use kv_cli::Failure;
 use kv_client::history::Point;
 
 use super::bucket::Bucket;

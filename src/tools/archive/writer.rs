@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use indicatif::ProgressBar;
-use kv_cli::failure::Failure;
-use kv_cli::progress;
-use kv_cli::voice::Voice;
+use kv_cli::{Failure, Voice, progress};
 use kv_runtime::blocking::blocking;
 use prost::Message;
 

@@ -5,10 +5,8 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
 use kv_base::text::go;
-use kv_cli::failure::Failure;
 use kv_cli::terminal::Terminal;
-use kv_cli::voice::Voice;
-use kv_cli::{password, voice};
+use kv_cli::{Failure, OWN, Voice, password};
 use kv_client::{Client, Config};
 use kv_net::{Dialer, tls};
 use kv_runtime::task;
@@ -61,7 +59,7 @@ pub(crate) struct Global {
     cacert: String,
 
     /// connect as root with the key file of the cluster, instead of --cacert, --cert and --key
-    #[arg(long, global = true, default_value = "", hide_default_value = true, help_heading = kv_cli::voice::OWN)]
+    #[arg(long, global = true, default_value = "", hide_default_value = true, help_heading = kv_cli::OWN)]
     cluster_key_file: String,
 
     /// identify HTTPS client using this SSL certificate file
@@ -96,7 +94,7 @@ pub(crate) struct Global {
     pub(crate) report_perfdash: bool,
 
     /// Run for this time, instead of sending --total requests
-    #[arg(long, global = true, default_value = "0s", value_parser = go::parse_duration, help_heading = voice::OWN)]
+    #[arg(long, global = true, default_value = "0s", value_parser = go::parse_duration, help_heading = OWN)]
     pub(crate) duration: Duration,
 
     /// Report format: simple, or json with one line for each type of request
@@ -106,7 +104,7 @@ pub(crate) struct Global {
         global = true,
         value_enum,
         default_value = "simple",
-        help_heading = voice::OWN
+        help_heading = OWN
     )]
     pub(crate) write_out: Form,
 

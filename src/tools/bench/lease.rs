@@ -2,8 +2,7 @@
 
 use futures_util::TryFutureExt;
 use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_cli::failure::Failure;
-use kv_cli::voice;
+use kv_cli::{Failure, OWN};
 
 use super::flags::Global;
 use super::load;
@@ -19,7 +18,7 @@ pub(crate) struct LeaseKeepalive {
     #[arg(long, default_value_t = 10_000)]
     total: i64,
     /// Maximum keep-alives per second (0 is no limit)
-    #[arg(long, default_value_t = 0, help_heading = voice::OWN)]
+    #[arg(long, default_value_t = 0, help_heading = OWN)]
     rate: i64,
 }
 

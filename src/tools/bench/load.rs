@@ -5,10 +5,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use kv_cli::failure::Failure;
-use kv_cli::progress;
 use kv_cli::terminal::Terminal;
-use kv_cli::voice::Voice;
+use kv_cli::{Failure, Voice, progress};
 use kv_client::Error;
 use kv_runtime::task;
 use kv_runtime::task::Task;

@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 use kv_api::error::Detailed;
 use kv_api::etcdserverpb::{PutRequest, RangeRequest, TxnRequest, WatchResponse};
 use kv_api::mvccpb::KeyValue;
-use kv_cli::failure::Failure;
-use kv_cli::voice;
+use kv_cli::{Failure, OWN};
 use kv_client::{Client, Keys, Watcher};
 
 use super::flags::Global;
@@ -35,7 +34,7 @@ const STAMP_BYTES: usize = 8;
 const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(clap::Args)]
-#[command(next_help_heading = voice::OWN)]
+#[command(next_help_heading = OWN)]
 pub(crate) struct Mixed {
     /// Send a mix of requests, given as shares of put, get, range and watch
     #[arg(long, default_value = "put=20,get=60,range=5,watch=15")]

@@ -33,10 +33,8 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use kv_cli::failure::{Exit, Failure};
 use kv_cli::parse::Line;
-use kv_cli::voice::Voice;
-use kv_cli::{about, driver, help, parse};
+use kv_cli::{Exit, Failure, Voice, about, driver, help, parse};
 use kv_runtime::task;
 use tokio::runtime::Builder;
 

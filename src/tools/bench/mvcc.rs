@@ -7,8 +7,7 @@ use clap::{Args, Subcommand};
 use kv_api::etcdserverpb::TxnRequest;
 use kv_api::kvpb::Origin;
 use kv_base::tables::Batch;
-use kv_cli::failure::Failure;
-use kv_cli::voice::Voice;
+use kv_cli::{Failure, Voice};
 use kv_state::mvcc::Store;
 use kv_storage::tables::Tables;
 

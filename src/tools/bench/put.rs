@@ -4,8 +4,7 @@ use std::time::{Duration, Instant};
 
 use kv_api::etcdserverpb::{CompactionRequest, HashKvRequest, PutRequest, StatusRequest};
 use kv_base::text::{format_duration, go, human_size};
-use kv_cli::failure::Failure;
-use kv_cli::voice;
+use kv_cli::{Failure, OWN};
 use kv_client::{Client, Keys};
 use kv_runtime::task;
 
@@ -46,10 +45,10 @@ pub(crate) struct Put {
     #[arg(long)]
     check_hashkv: bool,
     /// Prefix of every key
-    #[arg(long, default_value = "", help_heading = voice::OWN)]
+    #[arg(long, default_value = "", help_heading = OWN)]
     prefix: String,
     /// Skew of the key distribution (exponent of Zipf's law): 0 uses all keys equally, 1 uses a few keys most of the time
-    #[arg(long, default_value_t = 0.0, help_heading = voice::OWN)]
+    #[arg(long, default_value_t = 0.0, help_heading = OWN)]
     zipf: f64,
 }
 

@@ -3,8 +3,7 @@
 use std::ffi::OsString;
 
 use kv_api::etcdserverpb::RangeRequest;
-use kv_cli::failure::Failure;
-use kv_cli::parse;
+use kv_cli::{Failure, parse};
 use kv_client::{Client, Error, prefix_end};
 
 use super::flags::{Form, Global};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kv_api::etcdserverpb::compare::TargetUnion;
 use kv_api::etcdserverpb::{RangeRequest, TxnRequest};
 use kv_api::v3lockpb::{LockRequest, UnlockRequest};
-use kv_cli::failure::Failure;
+use kv_cli::Failure;
 use kv_client::concurrency::compare;
 use kv_client::{Client, QueueEntry, Session};
 

@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
-use kv_cli::failure::Failure;
-use kv_cli::{parse, voice};
+use kv_cli::{Failure, OWN, parse};
 
 use super::flags::Global;
 use super::keys::{KeySpace, key};
@@ -100,7 +99,7 @@ pub(crate) struct TxnMixed {
     #[arg(long, default_value_t = 1.0)]
     rw_ratio: f64,
     /// Skew of the written keys (exponent of Zipf's law); 0 writes them in sequence
-    #[arg(long, default_value_t = 0.0, help_heading = voice::OWN)]
+    #[arg(long, default_value_t = 0.0, help_heading = OWN)]
     zipf: f64,
 }
 

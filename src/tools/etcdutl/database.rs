@@ -10,7 +10,7 @@ use indicatif::ProgressBar;
 use kv_api::error::{Error, without_prefix};
 use kv_base::Fault;
 use kv_base::tables::{Batch, View};
-use kv_cli::failure::{Exit, Failure};
+use kv_cli::{Exit, Failure};
 use kv_state::machine::snapshot::{Export, ReadError, Status};
 use kv_state::machine::{Machine, snapshot};
 use kv_state::mvcc::{HashKv, Store};

@@ -5,8 +5,7 @@ use std::time::Instant;
 use clap::Args;
 use kv_base::Fault;
 use kv_base::text::{format_duration, human_size};
-use kv_cli::failure::Failure;
-use kv_cli::progress;
+use kv_cli::{Failure, progress};
 use tracing::info;
 
 use super::Globals;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use kv_base::Fault;
-use kv_cli::failure::Failure;
+use kv_cli::Failure;
 use kv_etcd_files::database::{Contents, Database};
 use kv_etcd_files::{DATABASE, database, dirs, wal};
 

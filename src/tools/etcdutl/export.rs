@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use kv_api::etcdserverpb::AlarmType;
 use kv_base::text::{human_size, quote_for_shell};
-use kv_cli::failure::Failure;
-use kv_cli::{progress, voice};
+use kv_cli::{Failure, OWN, progress};
 use kv_etcd_files::{dirs, export};
 use kv_raft::Stopped;
 use kv_state::machine::Machine;
@@ -25,7 +24,7 @@ use super::{Globals, database};
 #[derive(Debug, Args)]
 #[command(
     override_usage = "export --data-dir {directory of kv} --to {new directory} [options]",
-    next_help_heading = voice::OWN
+    next_help_heading = OWN
 )]
 pub(super) struct Export {
     /// Data directory of a stopped member

@@ -5,11 +5,9 @@ use std::path::Path;
 
 use clap::Args;
 use kv_base::text::table::Grid;
-use kv_cli::failure::Failure;
-use kv_cli::format::Format;
 use kv_cli::parse::Line;
-use kv_cli::{parse, progress};
-use kv_ctl::render::{JsonStyle, Page, Render};
+use kv_cli::{Failure, Format, parse, progress};
+use kv_ctl::{JsonStyle, Page, Render};
 use kv_state::mvcc::HashKv;
 use serde_json::{Value, json};
 

@@ -17,14 +17,10 @@ use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use kv_base::text::go;
-use kv_cli::failure::{Exit, Failure};
-use kv_cli::format::Format;
 use kv_cli::parse::Line;
 use kv_cli::terminal::Terminal;
-use kv_cli::voice::Voice;
-use kv_cli::{about, driver, parse, progress, write};
-use kv_ctl::render;
-use kv_ctl::render::{Render, RenderOptions};
+use kv_cli::{Exit, Failure, Format, Voice, about, driver, parse, progress, write};
+use kv_ctl::{Render, RenderOptions, render};
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::{Level, tool};
 
@@ -95,7 +91,7 @@ fn print(reply: &dyn Render, globals: &Globals) -> Result<(), Failure> {
         is_default_format: globals.is_default_format,
         ..RenderOptions::default()
     };
-    let text = render::render(reply, format, render_options)?;
+    let text = render(reply, format, render_options)?;
     write(&text)
 }
 

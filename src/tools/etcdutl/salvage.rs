@@ -17,8 +17,7 @@ use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
 use kv_base::tables::{Batch, Result, Table};
 use kv_base::text::{go, quote_for_shell};
-use kv_cli::failure::Failure;
-use kv_cli::{progress, voice};
+use kv_cli::{Failure, OWN, progress};
 use kv_state::lease::LeaseId;
 use kv_state::machine::Machine;
 use kv_state::mvcc::record::{self, Encoder, Record};
@@ -35,7 +34,7 @@ use super::{Globals, database, saved};
 /// Use it if a single member cannot start, and there is no recent backup. It lists what is lost, and does not change the
 /// directory. The disk of the snapshot needs space for twice the database.
 #[derive(Debug, Args)]
-#[command(override_usage = "salvage <directory> <filename> [options]", next_help_heading = voice::OWN)]
+#[command(override_usage = "salvage <directory> <filename> [options]", next_help_heading = OWN)]
 pub(super) struct Salvage {
     #[arg(value_name = "directory")]
     data_dir: PathBuf,

@@ -18,9 +18,7 @@ use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueHint};
 use control::{Action, MemberState, Request, State};
-use kv_cli::failure::Failure;
-use kv_cli::voice::Voice;
-use kv_cli::{driver, help};
+use kv_cli::{Failure, Voice, driver, help};
 use tokio::time::Instant;
 
 const DEFAULT_DIR: &str = "local.etcd";

@@ -8,8 +8,7 @@ use jiff::Timestamp;
 use kv_api::kvpb::RevisionAtRequest;
 use kv_api::mvccpb::event::EventType;
 use kv_api::mvccpb::{Event, KeyValue};
-use kv_cli::progress;
-use kv_cli::voice::Voice;
+use kv_cli::{Voice, progress};
 use kv_client::history::{Events, Keys, Wanted};
 use kv_client::{Client, history};
 

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use kv_api::etcdserverpb::RangeRequest;
-use kv_cli::failure::Failure;
+use kv_cli::Failure;
 use kv_client::history;
 use kv_client::history::Keys;
 use serde_json::json;

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use kv_base::text::{go, human_size};
-use kv_cli::failure::Failure;
+use kv_cli::Failure;
 use kv_client::history::{Action, Change, Feed, Filter, Keys, Point, Revision};
 use kv_client::{Client, history};
 use serde_json::{Value, json};

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 use clap::Args;
 use kv_api::mvccpb::KeyValue;
 use kv_base::text::{go, human_size};
-use kv_cli::failure::Failure;
+use kv_cli::Failure;
 use kv_cli::terminal::{Colour, Terminal};
 use kv_client::history;
 use kv_client::history::{Action, Version};

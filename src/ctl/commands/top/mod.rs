@@ -10,9 +10,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use kv_cli::failure::Failure;
 use kv_cli::terminal::{Colour, Terminal};
-use kv_cli::{table, terminal};
+use kv_cli::{Failure, table, terminal};
 use kv_client::Config;
 
 use self::changes::Changes;

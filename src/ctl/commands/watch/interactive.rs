@@ -6,8 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 
 use clap::{CommandFactory, Parser};
 use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_cli::failure::Failure;
-use kv_cli::parse;
+use kv_cli::{Failure, parse};
 use kv_runtime::{task, threads};
 use tokio::sync::mpsc;
 

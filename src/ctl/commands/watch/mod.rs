@@ -8,8 +8,7 @@ use std::ffi::OsString;
 use clap::Args;
 use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_base::text::go;
-use kv_cli::failure::{Exit, Failure};
-use kv_cli::parse;
+use kv_cli::{Exit, Failure, parse};
 use kv_client::prefix_end;
 
 use self::printer::Printer;

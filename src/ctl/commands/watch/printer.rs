@@ -7,8 +7,7 @@ use kv_api::error::ApiError;
 use kv_api::etcdserverpb::WatchResponse;
 use kv_api::mvccpb::Event;
 use kv_base::text::go;
-use kv_cli::failure::{Exit, Failure};
-use kv_cli::format::Format;
+use kv_cli::{Exit, Failure, Format};
 use prost::Message;
 use serde_json::{Value, json};
 

@@ -11,8 +11,7 @@ use kv_api::kvpb::{FollowRecord, FollowUsers};
 use kv_api::mvccpb::KeyValue;
 use kv_base::Fault;
 use kv_base::tables::{Batch, Memory, Table, Write};
-use kv_cli::progress;
-use kv_cli::voice::Voice;
+use kv_cli::{Voice, progress};
 use kv_runtime::blocking::blocking;
 use kv_runtime::task;
 use kv_state::auth::Auth;
@@ -71,7 +70,7 @@ impl Snapshot {
         save(source, &path).await?;
         let reader = blocking(move || {
             let read = || {
-                let text = |failure: kv_cli::failure::Failure| failure.message.unwrap_or_default();
+                let text = |failure: kv_cli::Failure| failure.message.unwrap_or_default();
                 let database = Database::open(&path, Duration::ZERO).map_err(text)?;
                 database.check_digest().map_err(text)?;
                 let read = database.read::<Interrupted>(&ProgressBar::hidden(), &mut |batch| {

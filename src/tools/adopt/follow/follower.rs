@@ -17,8 +17,7 @@ use kv_api::kvpb::{
     FollowChanges, FollowLeases, FollowRecord, FollowRequest, FollowUsers, LeaseRecord,
 };
 use kv_api::mvccpb::KeyValue;
-use kv_cli::progress;
-use kv_cli::voice::Voice;
+use kv_cli::{Voice, progress};
 use kv_client::{Keys, Watcher};
 use kv_state::machine::follow::PROVISIONAL_TTL;
 use prost::Message;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use kv_base::text::{format_duration, go};
-use kv_cli::failure::Failure;
+use kv_cli::Failure;
 use serde_json::{Value, json};
 
 use super::Part;

@@ -10,9 +10,8 @@ pub(crate) mod etcd;
 pub(crate) mod json;
 pub(crate) mod terminal;
 
-use kv_cli::failure::Failure;
 use kv_cli::terminal::Terminal;
-use kv_cli::voice::Voice;
+use kv_cli::{Failure, Voice};
 
 use super::cost::Member;
 use super::flags::{Form, Global};
