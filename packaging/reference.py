@@ -211,7 +211,7 @@ def metrics_page(_):
 
     [(name, about, labels)] = find_all(rf'histograms\(\n\s+"(\w+)",\s+({STRING}),\s+&(.*),', source, 1)
     extensive = metric_item(name, "histogram", string(about), ast.literal_eval(labels))
-    source = (SOURCE / "tools/archive/metrics.rs").read_text()
+    source = (SOURCE / "archive/metrics.rs").read_text()
     rows = find_all(r"# HELP (\w+) (.*)\\n\\\n\s+# TYPE \1 (\w+)", source, source.count("# TYPE"))
     return [
         *blocks, "## Extensive metrics", "A member exports these only with `--metrics=extensive`.", extensive,
@@ -267,7 +267,7 @@ def errors_page(_):
 PAGES = {
     "flags.md": (FLAGS, flags_page, "the help of kv server"),
     "commands.md": (COMMANDS, commands_page, "the help of each command"),
-    "metrics.md": (METRICS, metrics_page, "src/base/metrics.rs and src/tools/archive/metrics.rs"),
+    "metrics.md": (METRICS, metrics_page, "src/base/metrics.rs and src/archive/metrics.rs"),
     "errors.md": (ERRORS, errors_page, "src/api/error/catalogue.rs and src/cli/advice.rs"),
 }
 

@@ -6,7 +6,6 @@ use std::process::ExitCode;
 
 use kv_cli::complete::shells;
 use kv_server::discovery;
-use kv_tools::{adopt, archive, bench, cert, etcdutl, local};
 
 mod about;
 mod allocator;
@@ -47,17 +46,17 @@ fn main() -> ExitCode {
         "server" => kv_server::main(args),
         "proxy" => kv_proxy::main(args),
         "ctl" => kv_ctl::main(args),
-        "utl" => etcdutl::main(args),
-        "adopt" => adopt::main(args),
-        "archive" => archive::main(args),
+        "utl" => kv_utl::main(args),
+        "adopt" => kv_adopt::main(args),
+        "archive" => kv_archive::main(args),
         "restore" => {
             args.splice(1..1, ["snapshot".into(), "restore".into()]);
-            etcdutl::main(args)
+            kv_utl::main(args)
         }
-        "bench" => bench::main(args),
-        "cert" => cert::main(args),
+        "bench" => kv_bench::main(args),
+        "cert" => kv_cert::main(args),
         "discovery" => discovery::serve::main(args),
-        "local" => local::main(args.into_iter().skip(1)),
+        "local" => kv_local::main(args.into_iter().skip(1)),
         // A client command or flag implies `ctl`: `kv get key` is `kv ctl get key`.
         word if kv_ctl::is_command(word) && !about::is_command(word) || is_client_flag(word) => {
             args.insert(1, word.into());

@@ -12,8 +12,7 @@ use kv_ctl::Ctl;
 use kv_server::discovery::serve;
 use kv_server::flags;
 use kv_server::flags::{Flag, Kind, Support};
-use kv_tools::etcdutl::Utl;
-use kv_tools::{adopt, archive, bench, cert, local};
+use kv_utl::Utl;
 
 /// The names under which the executable can be invoked.
 pub(crate) const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
@@ -26,12 +25,12 @@ pub(crate) fn family() -> [(&'static str, Command); 10] {
         ("server", server().arg(port)),
         ("ctl", kv_ctl::program(Voice::Own)),
         ("utl", Utl::command().name("kv utl")),
-        ("adopt", adopt::command()),
-        ("archive", archive::command()),
+        ("adopt", kv_adopt::command()),
+        ("archive", kv_archive::command()),
         ("proxy", kv_proxy::command()),
-        ("bench", bench::command()),
-        ("cert", cert::command()),
-        ("local", local::command()),
+        ("bench", kv_bench::command()),
+        ("cert", kv_cert::command()),
+        ("local", kv_local::command()),
         ("discovery", serve::command()),
     ]
 }
@@ -75,7 +74,7 @@ pub(crate) fn definitions(name: &str) -> Command {
         "etcd" => server().subcommands(kv_proxy::command_of_etcd().get_subcommands().cloned()),
         "etcdctl" => Ctl::command(),
         "etcdutl" => Utl::command(),
-        "benchmark" => bench::program(Voice::Etcd),
+        "benchmark" => kv_bench::program(Voice::Etcd),
         _ => {
             let programs = ABOUT.iter();
             let programs = programs.map(|(name, about)| Command::new(*name).about(*about));
@@ -152,8 +151,8 @@ fn ask(name: &str, what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
         (true, _) => return Vec::new(),
     }
     let dir = cursor.flags.get("dir").and_then(|values| values.last());
-    let dir = dir.map_or(local::default_dir(), Path::new);
-    let names = local::names(dir)
+    let dir = dir.map_or(kv_local::default_dir(), Path::new);
+    let names = kv_local::names(dir)
         .into_iter()
         .map(|name| Candidate::new(name, ""));
     let leader = Candidate::new("leader", "current leader");

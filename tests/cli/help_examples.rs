@@ -194,12 +194,12 @@ fn each_flag_accepts_its_default() {
         kv_ctl::program(kv_cli::Voice::Own),
         kv_proxy::command(),
         kv_server::discovery::serve::command(),
-        kv_tools::adopt::command(),
-        kv_tools::archive::command(),
-        kv_tools::bench::command(),
-        kv_tools::cert::command(),
-        kv_tools::etcdutl::Utl::command().name("kv utl"),
-        kv_tools::local::command(),
+        kv_adopt::command(),
+        kv_archive::command(),
+        kv_bench::command(),
+        kv_cert::command(),
+        kv_utl::Utl::command().name("kv utl"),
+        kv_local::command(),
     ];
     let count: usize = programs.iter().map(|root| pass_defaults(&[root])).sum();
     assert!(count > 150, "{count}");

@@ -72,6 +72,6 @@ fn verify(input: &[u8]) -> Option<()> {
         previous = checksum(name, &packed);
         write(name, &[&packed, previous.as_bytes()].concat());
     }
-    let code = kv_tools::archive::main(["kv", "verify", "changed"].map(Into::into).into());
+    let code = kv_archive::main(["kv", "verify", "changed"].map(Into::into).into());
     (code == ExitCode::SUCCESS).then_some(())
 }

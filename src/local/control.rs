@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::local::home::Member;
+use crate::home::Member;
 
 /// Timeout for a request to the running `up`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

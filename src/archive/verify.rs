@@ -5,12 +5,12 @@ use std::time::Duration;
 use clap::Args;
 use kv_cli::Failure;
 use kv_client::history::Point;
+use kv_utl::scratch::Scratch;
 
 use super::bucket::Bucket;
 use super::catalog::{self, Catalog, Chain, MANIFEST, STARTED, TEST_PREFIX, Test};
 use super::replay::Replayer;
 use super::{Archive, DAY, Error, Location, Result, age, now_ms};
-use crate::etcdutl::scratch::Scratch;
 
 /// An older test permits no deletion, because the chain may have been damaged since.
 const TEST_VALIDITY: Duration = Duration::from_secs(60 * 60);

@@ -14,9 +14,9 @@ use kv_client::{Client, Config};
 use serde::Serialize;
 use tonic::Code;
 
-use crate::local::control;
-use crate::local::control::{MemberState, Request, State};
-use crate::local::home::Member;
+use crate::control;
+use crate::control::{MemberState, Request, State};
+use crate::home::Member;
 
 /// Timeout for a status or metrics request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);

@@ -13,11 +13,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use futures_util::FutureExt;
+use kv_adopt::follow::copy;
+use kv_adopt::follow::side::Side;
 use kv_cli::Failure;
 use kv_client::Config;
 use kv_ctl::Context;
 use kv_runtime::blocking::blocking;
 use kv_runtime::signals::Signals;
+use kv_utl::scratch::Scratch;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -28,9 +31,6 @@ use super::metrics::Metrics;
 use super::segment::Mark;
 use super::writer::{Base, Plan, Writer};
 use super::{Archive, Error, Location, Result, age, now_ms, parse_duration, verify};
-use crate::adopt::follow::copy;
-use crate::adopt::follow::side::Side;
-use crate::etcdutl::scratch::Scratch;
 
 /// While the store is unavailable, a chain buffers this many bytes. It then stops reading its watch.
 const BUFFER_BYTES: usize = 64 << 20;

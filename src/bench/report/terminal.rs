@@ -9,8 +9,8 @@ use kv_cli::table;
 use kv_cli::terminal::Terminal;
 
 use super::{Outcome, Part};
-use crate::bench::cost::Member;
-use crate::bench::recorder::Second;
+use crate::cost::Member;
+use crate::recorder::Second;
 
 const BAR: usize = 40;
 
@@ -138,7 +138,7 @@ fn doubling(latencies: &Histogram<u64>) -> Vec<(u64, f64)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::recorder::tests::report;
+    use crate::recorder::tests::report;
 
     #[test]
     fn doubling_buckets_hold_every_request_once() {

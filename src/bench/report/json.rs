@@ -3,8 +3,8 @@
 use serde_json::{Map, Value, json};
 
 use super::Part;
-use crate::bench::cost::Member;
-use crate::bench::recorder::Second;
+use crate::cost::Member;
+use crate::recorder::Second;
 
 const PERCENTILES: [f64; 6] = [50.0, 90.0, 95.0, 99.0, 99.9, 99.99];
 

@@ -38,6 +38,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use kv_adopt::follow::side::Stop;
 use kv_base::Fault;
 use kv_base::text::go;
 use kv_cli::{Exit, Failure, Voice, driver, parse};
@@ -47,7 +48,6 @@ use kv_runtime::signals::Signals;
 use self::bucket::Bucket;
 use self::catalog::Chain;
 use self::codec::{Key, Keys};
-use crate::adopt::follow::side::Stop;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 

@@ -18,15 +18,15 @@ use kv_runtime::blocking::blocking;
 use kv_state::machine::replay::Replay;
 use kv_state::mvcc::record::Record;
 use kv_storage::tables::Tables;
+use kv_utl::database::Database;
+use kv_utl::saved::write_snapshot;
+use kv_utl::scratch::Scratch;
 use parking_lot::Mutex;
 
 use super::catalog::{self, BASE, Chain, Moment};
 use super::codec::{self, Key};
 use super::segment::{self, Entry, Mark, Segment};
 use super::{Archive, Error, Result};
-use crate::etcdutl::database::Database;
-use crate::etcdutl::saved::write_snapshot;
-use crate::etcdutl::scratch::Scratch;
 
 /// How many segments are downloaded at the same time.
 const DOWNLOADS: usize = 8;

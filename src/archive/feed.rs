@@ -7,6 +7,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use kv_adopt::follow::side::Side;
 use kv_api::kvpb::{FollowRecord, Origin};
 use kv_api::mvccpb::KeyValue;
 use kv_client::{Config, Keys, Watcher, history};
@@ -16,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::segment::{Entry, Mark, Segment};
 use super::{Error, Result, now_ms};
-use crate::adopt::follow::side::Side;
 
 /// Origins and TTLs are read after this time or this many bytes: soon, because a compaction or an expiry removes them.
 pub(super) const STEP: Duration = Duration::from_millis(250);

@@ -6,11 +6,11 @@ use clap::Args;
 use kv_base::text::quote_for_shell;
 use kv_cli::Failure;
 use kv_client::history::{self, Point};
+use kv_utl::scratch::Scratch;
 
 use super::catalog::{Catalog, Chain, History, Moment, start_of};
 use super::replay::Replayer;
 use super::{Archive, Error, Location, Result, now_ms, status};
-use crate::etcdutl::scratch::Scratch;
 
 /// A restore skips this many revisions after the archived ones, as etcd's guide recommends.
 const REVISION_MARGIN: i64 = 1_000_000_000;

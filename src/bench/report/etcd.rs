@@ -10,7 +10,7 @@ use kv_cli::Failure;
 use serde_json::{Value, json};
 
 use super::Part;
-use crate::bench::recorder::Report;
+use crate::recorder::Report;
 
 const PERCENTILES: [f64; 8] = [10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 99.0, 99.9];
 const BUCKETS: usize = 10;
@@ -146,7 +146,7 @@ pub(crate) fn save_for_perfdash(part: &Part) -> Result<String, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::recorder::tests::report;
+    use crate::recorder::tests::report;
 
     #[test]
     fn summary_rate_excludes_errors() {

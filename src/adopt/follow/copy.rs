@@ -17,10 +17,10 @@ use kv_runtime::task;
 use kv_state::auth::Auth;
 use kv_state::mvcc::Store;
 use kv_state::mvcc::record::Record;
+use kv_utl::database::Database;
 use tokio::sync::mpsc;
 
 use super::side::{Result, Side, Stop};
-use crate::etcdutl::database::Database;
 
 /// How many batches the reading thread may be ahead. Two keep it busy while a batch is sent; more only use memory.
 const QUEUED_BATCHES: usize = 2;

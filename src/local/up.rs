@@ -23,11 +23,11 @@ use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::local::control::{Action, Answer, MemberState, Request, State};
-use crate::local::home::{ClusterDir, MAX_MEMBERS, Member, Options};
-use crate::local::log_line::LogLine;
-use crate::local::screen::Screen;
-use crate::local::{DEFAULT_DIR, control, process, status};
+use crate::control::{Action, Answer, MemberState, Request, State};
+use crate::home::{ClusterDir, MAX_MEMBERS, Member, Options};
+use crate::log_line::LogLine;
+use crate::screen::Screen;
+use crate::{DEFAULT_DIR, control, process, status};
 
 /// Capacity of the event queue: enough for a burst from all members at once, as at their start.
 const QUEUED_EVENTS: usize = 256;

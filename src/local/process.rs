@@ -12,8 +12,8 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Signal, set_parent_process_death_signal};
 
-use crate::local::home::{ClusterDir, Member};
-use crate::local::log_line::LogLine;
+use crate::home::{ClusterDir, Member};
+use crate::log_line::LogLine;
 
 /// Sets the parent-death signal and executes the server. The first word is the PID of `up`. Returns only on failure.
 pub(crate) fn exec_with_parent(mut words: impl Iterator<Item = OsString>) -> io::Error {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use indicatif::ProgressBar;
 use kv_cli::{Failure, Voice, progress};
 use kv_runtime::blocking::blocking;
+use kv_utl::database::Database;
 use prost::Message;
 
 use super::bucket::Bucket;
@@ -17,7 +18,6 @@ use super::codec::{self, Key};
 use super::feed::Draft;
 use super::segment::{self, Mark, Segment};
 use super::{Archive, Error, Result};
-use crate::etcdutl::database::Database;
 
 /// What is known about a chain before its snapshot is taken.
 pub(super) struct Plan {

@@ -20,8 +20,7 @@ use kv_etcd_files::directory::{Directory, Rules};
 use kv_etcd_files::dirs::Dirs;
 use kv_etcd_files::{DATABASE, ambiguity, database, dirs, import};
 use kv_net::{Dialer, tls};
-
-use crate::etcdutl::saved::Saved;
+use kv_utl::saved::Saved;
 
 /// How many times `kv adopt check` tries to read the files of a running etcd before it reports an error. etcd may
 /// change them during a read.

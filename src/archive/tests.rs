@@ -14,6 +14,8 @@ use kv_state::lease::LeaseId;
 use kv_state::machine::Machine;
 use kv_state::machine::replay::Replay;
 use kv_state::machine::snapshot::Status;
+use kv_utl::database::Database;
+use kv_utl::scratch::Scratch;
 
 use super::catalog::{Catalog, History};
 use super::feed::Draft;
@@ -21,8 +23,6 @@ use super::restore::Request;
 use super::segment::Entry;
 use super::writer::{Base, Plan, Writer};
 use super::*;
-use crate::etcdutl::database::Database;
-use crate::etcdutl::scratch::Scratch;
 
 const KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 const OTHER_KEY: &str = "ff0102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
@@ -98,8 +98,7 @@ impl Model {
                 .unwrap();
         }
         tables.commit(&batch);
-        crate::etcdutl::saved::write_snapshot(replay.machine(), &tables, is_for_etcd, path)
-            .unwrap();
+        kv_utl::saved::write_snapshot(replay.machine(), &tables, is_for_etcd, path).unwrap();
     }
 }
 

@@ -27,7 +27,7 @@ pub(crate) type Result<T> = std::result::Result<T, Stop>;
 
 /// Why an attempt of the migration has failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Stop {
+pub enum Stop {
     /// The error is temporary, so the migration is tried again.
     #[error("{0}")]
     Retry(String),
@@ -38,14 +38,14 @@ pub(crate) enum Stop {
 /// A connection to one member of a cluster. It does not fail over: leases, users and snapshots are read from the
 /// member's local state, and another member may lag behind.
 #[derive(Clone)]
-pub(crate) struct Side {
+pub struct Side {
     endpoint: String,
     /// The cluster ID.
-    pub(crate) id: u64,
+    pub id: u64,
     /// The ID that the source's CORRUPT alarms use to name this cluster as the destination of the migration. See
     /// [`Side::identify_copy`].
-    pub(crate) copy_id: u64,
-    pub(crate) client: Client,
+    pub copy_id: u64,
+    pub client: Client,
     http: Endpoint,
 }
 
@@ -57,7 +57,7 @@ impl fmt::Display for Side {
 
 impl Side {
     /// Connects to the first endpoint that serves a linearizable read.
-    pub(crate) async fn connect(config: &Config) -> Result<Side> {
+    pub async fn connect(config: &Config) -> Result<Side> {
         let mut failure = Stop::Fatal("the list of endpoints is empty".into());
         for endpoint in &config.endpoints {
             let connect = async {
@@ -91,7 +91,7 @@ impl Side {
     }
 
     /// Adds the endpoint to the error of a call, and decides whether to retry.
-    pub(crate) fn check<T>(&self, result: kv_client::Result<T>) -> Result<T> {
+    pub fn check<T>(&self, result: kv_client::Result<T>) -> Result<T> {
         result.map_err(|error| stop(&self.endpoint, &error))
     }
 
@@ -114,7 +114,7 @@ impl Side {
 
     /// Adds the incarnation (a random number) of a kv cluster to `copy_id`. Two clusters with the same flags have the
     /// same ID, and could otherwise both take over from the same source.
-    pub(crate) async fn identify_copy(&mut self) -> Result<()> {
+    pub async fn identify_copy(&mut self) -> Result<()> {
         let probed = self.client.maintenance().follow(Default::default()).await;
         self.copy_id = self.id
             ^ self
@@ -123,17 +123,14 @@ impl Side {
         Ok(())
     }
 
-    pub(crate) async fn is_kv(&self) -> Result<bool> {
+    pub async fn is_kv(&self) -> Result<bool> {
         let probed = self.client.maintenance().follow(Default::default()).await;
         Ok(self.implemented(probed)?.is_some())
     }
 
     /// Returns whether authentication is on, and the revision of users and roles; `None` if the cluster does not report
     /// them. `last` is an earlier result.
-    pub(crate) async fn auth_status(
-        &self,
-        last: Option<(bool, u64)>,
-    ) -> Result<Option<(bool, u64)>> {
+    pub async fn auth_status(&self, last: Option<(bool, u64)>) -> Result<Option<(bool, u64)>> {
         let auth = self.client.auth();
         if let Some(status) = self.implemented(auth.status(Default::default()).await)? {
             return Ok(Some((status.enabled, status.auth_revision)));
@@ -169,12 +166,12 @@ impl Side {
     }
 
     /// Returns the revision that includes all acknowledged writes. The member has applied them when this returns.
-    pub(crate) async fn revision(&self) -> Result<i64> {
+    pub async fn revision(&self) -> Result<i64> {
         let response = self.check(self.client.kv().range(probe(0)).await)?;
         Ok(response.header.unwrap_or_default().revision)
     }
 
-    pub(crate) async fn has_compacted(&self, revision: i64) -> Result<bool> {
+    pub async fn has_compacted(&self, revision: i64) -> Result<bool> {
         match self.client.kv().range(probe(revision)).await {
             Err(error) if error.is(ApiError::Compacted) => Ok(true),
             result => self.check(result).map(|_| false),
@@ -187,7 +184,7 @@ impl Side {
     }
 
     /// Returns a lease with its granted TTL, or `None` if it does not exist.
-    pub(crate) async fn lease(&self, id: i64) -> Result<Option<LeaseRecord>> {
+    pub async fn lease(&self, id: i64) -> Result<Option<LeaseRecord>> {
         let request = LeaseTimeToLiveRequest { id, keys: false };
         let lease = self.check(self.client.lease().time_to_live(request).await)?;
         Ok((lease.granted_ttl > 0).then(|| LeaseRecord {
