@@ -14,7 +14,7 @@ use kv_base::text::{format_duration, human_size};
 use kv_cli::terminal::Terminal;
 use kv_cli::{Failure, Voice, progress, terminal};
 use kv_ctl::Globals;
-use kv_ctl::doctor::peer_objection;
+use kv_doctor::peer_objection;
 use kv_etcd_files::database::{Contents, Database};
 use kv_etcd_files::directory::{Directory, Rules};
 use kv_etcd_files::dirs::Dirs;

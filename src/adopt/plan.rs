@@ -12,7 +12,7 @@ use kv_base::text::{human_size, quote_for_shell as quote};
 use kv_cli::{Exit, Failure};
 use kv_client::Config;
 use kv_ctl::Context;
-use kv_ctl::doctor::Cluster;
+use kv_doctor::Cluster;
 use kv_server::flags;
 use kv_server::flags::{Refusal, Request};
 

@@ -12,7 +12,6 @@ use kv_cli::{Exit, Failure, progress};
 use kv_client::{Client, Config};
 
 use crate::context::Context;
-use crate::doctor;
 
 /// An endpoint that responds.
 struct Candidate {
@@ -89,7 +88,7 @@ async fn probe(endpoint: &str, config: &Config) -> kv_client::Result<Candidate> 
     let client = Client::connect(config).await?;
     let status = client.maintenance().status(StatusRequest {}).await?;
     // Skip the linearizable read if there is no leader: it would only wait for its timeout.
-    let is_current = status.leader != 0 && doctor::probe(&client, false).await.is_ok();
+    let is_current = status.leader != 0 && kv_doctor::probe(&client, false).await.is_ok();
     Ok(Candidate {
         endpoint: endpoint.to_string(),
         status,

@@ -10,10 +10,7 @@ mod backup_source;
 mod child;
 mod commands;
 pub mod complete;
-mod console;
 mod context;
-mod decode;
-pub mod doctor;
 mod done;
 mod flags;
 mod input;
@@ -197,7 +194,7 @@ fn run_command(voice: Voice, line: &parse::Line<'_>) -> Result<(), Failure> {
             context.known_settings(),
         ) {
             (Err(failure), Some(settings)) if voice == Voice::Own => {
-                Err(doctor::explain(failure, settings.config.clone()).await)
+                Err(kv_doctor::explain(failure, settings.config.clone()).await)
             }
             (outcome, _) => outcome,
         }

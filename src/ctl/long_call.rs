@@ -9,6 +9,7 @@ use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
 use kv_base::text::human_size;
 use kv_cli::{Failure, progress};
 use kv_client::Client;
+pub(crate) use kv_doctor::size;
 
 use crate::context::Context;
 
@@ -34,11 +35,6 @@ pub(crate) async fn prepare(
 /// Returns the status of a member. An error is ignored, because it only leaves the progress without sizes.
 pub(crate) async fn status(client: &Client) -> Option<StatusResponse> {
     client.maintenance().status(StatusRequest {}).await.ok()
-}
-
-/// Formats a database size from a Status response.
-pub(crate) fn size(bytes: i64) -> String {
-    human_size(bytes.max(0) as u64)
 }
 
 /// Formats the rate at which `bytes` were processed.

@@ -13,8 +13,6 @@ use kv_cli::{Failure, Format, table};
 use prost::Message;
 use serde_json::Value;
 
-use crate::decode;
-
 /// Output options other than the format.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RenderOptions {
@@ -41,9 +39,9 @@ impl JsonStyle {
         let show: ShowBytes = match format {
             Format::Json => json::to_base64,
             _ if options.decode => {
-                |bytes| decode::decode(bytes).unwrap_or_else(|| decode::readable(bytes))
+                |bytes| kv_decode::decode(bytes).unwrap_or_else(|| kv_decode::readable(bytes))
             }
-            _ => decode::readable,
+            _ => kv_decode::readable,
         };
         let hex = options.hex;
         JsonStyle { hex, show }
@@ -198,7 +196,7 @@ impl Page {
     /// Writes bytes unchanged on their own line. Binary data is escaped only on a terminal.
     pub(crate) fn verbatim(&mut self, bytes: &[u8]) {
         match self.options.terminal {
-            Some(_) if decode::text(bytes).is_none() => self.line(escape_binary(bytes)),
+            Some(_) if kv_decode::text(bytes).is_none() => self.line(escape_binary(bytes)),
             _ => {
                 self.text.extend_from_slice(bytes);
                 self.text.push(b'\n');
@@ -209,20 +207,20 @@ impl Page {
     /// Writes a value, decoded if requested.
     pub(crate) fn value(&mut self, bytes: &[u8]) {
         let content = if self.options.decode {
-            decode::decode(bytes)
+            kv_decode::decode(bytes)
         } else {
             None
         };
         match content {
             Some(Value::String(text)) => self.verbatim(text.as_bytes()),
-            Some(json) if decode::is_object(bytes) => self.text.extend(yaml(&json).bytes()),
+            Some(json) if kv_decode::is_object(bytes) => self.text.extend(yaml(&json).bytes()),
             Some(json) => self.line(format_args!("{json:#}")),
             None => self.raw(bytes),
         }
     }
 
     pub(crate) fn key_value(&mut self, kv: &KeyValue) {
-        match (self.options.terminal, decode::text(&kv.key)) {
+        match (self.options.terminal, kv_decode::text(&kv.key)) {
             (Some(terminal), Some(key)) if !self.options.hex => {
                 self.line(Terminal::paint(Some(terminal), Colour::Bold, key));
             }
@@ -284,7 +282,7 @@ fn escape_binary(bytes: &[u8]) -> String {
     if bytes.len() <= MAX_ESCAPED_BYTES {
         return bytes.escape_ascii().to_string();
     }
-    let (kind, size) = (decode::kind(bytes), human_size(bytes.len() as u64));
+    let (kind, size) = (kv_decode::kind(bytes), human_size(bytes.len() as u64));
     format!("({kind}, {size}; to show it, use --decode=auto or --hex)")
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kv_api::etcdserverpb::PutRequest;
 use kv_client::{Client, Config};
-use kv_ctl::doctor::peer_objection;
+use kv_doctor::peer_objection;
 use kv_net::rpc::Method;
 use kv_net::tls::{Options, make_certificate};
 use kv_net::{Address, Dialer, Url};

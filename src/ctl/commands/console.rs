@@ -13,7 +13,6 @@ use kv_client::Client;
 use kv_net::{Bound, Url};
 use tokio_util::sync::CancellationToken;
 
-use crate::console;
 use crate::context::Context;
 
 /// Serve a web page to browse keys, history and members
@@ -47,7 +46,7 @@ impl Console {
         let port = bound.port().unwrap_or_default();
         context.line(format_args!(
             "http://127.0.0.1:{port}{}#token={token}",
-            console::PATH
+            kv_console::PATH
         ))?;
         let mode = if self.write {
             "It can change data."
@@ -58,7 +57,7 @@ impl Console {
         kv_cli::remark(format_args!(
             "Open this URL for the console of {endpoints}. {mode} Press Ctrl-C to stop."
         ));
-        let console = Arc::new(console::Console::new(token, config, client, self.write));
+        let console = Arc::new(kv_console::Console::new(token, config, client, self.write));
         let settings = kv_net::Settings {
             is_essential: false,
             max_concurrent_streams: 0,

@@ -3,11 +3,10 @@
 use clap::Args;
 use kv_cli::terminal::{Colour, Terminal};
 use kv_cli::{Failure, Format, progress, terminal};
+use kv_doctor::{Cluster, Finding, Level};
 use serde_json::Value;
 
 use crate::context::Context;
-use crate::doctor;
-use crate::doctor::{Cluster, Finding, Level};
 use crate::render::{JsonStyle, Page, Render};
 
 /// Finds problems of the cluster, with evidence and a fix for each
@@ -35,7 +34,7 @@ impl Doctor {
         bar.set_message("comparing their data");
         cluster.compare(&config).await;
         bar.finish_and_clear();
-        let (mut findings, flags) = (doctor::examine(&cluster), context.connection_flags());
+        let (mut findings, flags) = (kv_doctor::examine(&cluster), context.connection_flags());
         for (_, finding) in &mut findings {
             let lines = finding.fix.lines().map(|line| with_flags(line, &flags));
             finding.fix = Vec::from_iter(lines).join("\n");
@@ -44,7 +43,7 @@ impl Doctor {
             let bar = progress::time(context.voice, "comparing the archive".into());
             findings.push((
                 "archive",
-                doctor::examine_archive(url, &cluster, &config).await,
+                kv_doctor::examine_archive(url, &cluster, &config).await,
             ));
             bar.finish_and_clear();
             findings.sort_by_key(|(_, finding)| finding.level);
@@ -123,6 +122,6 @@ impl Render for Report {
     }
 
     fn json(&self, _: JsonStyle) -> Value {
-        crate::doctor::to_json(&self.cluster, &self.findings)
+        kv_doctor::to_json(&self.cluster, &self.findings)
     }
 }

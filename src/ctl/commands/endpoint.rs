@@ -16,7 +16,6 @@ use kv_runtime::task;
 use serde_json::{Value, json};
 
 use crate::context::Context;
-use crate::doctor;
 use crate::long_call::{Series, size};
 use crate::render::{JsonStyle, Page, Render, list_or_null};
 
@@ -134,7 +133,7 @@ async fn probe(endpoint: String, config: kv_client::Config) -> Report {
 /// Does a linearizable read, then lists the alarms. Returns a description of the problem, or an empty string.
 async fn ask(config: kv_client::Config) -> kv_client::Result<String> {
     let client = Client::connect(config).await?;
-    doctor::probe(&client, false).await?;
+    kv_doctor::probe(&client, false).await?;
     let Ok(response) = client.maintenance().alarm(AlarmRequest::default()).await else {
         return Ok("Unable to fetch the alarm list".into());
     };

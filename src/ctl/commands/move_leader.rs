@@ -5,10 +5,10 @@ use std::ffi::OsString;
 use clap::Args;
 use kv_api::etcdserverpb::{MoveLeaderRequest, StatusRequest};
 use kv_cli::{Failure, Voice};
+use kv_doctor::Cluster;
 
 use crate::commands::member::member_id;
 use crate::context::Context;
-use crate::doctor::Cluster;
 use crate::done::Summary;
 
 /// Transfers leadership to another etcd cluster member.

@@ -8,8 +8,6 @@ use kv_cli::terminal::{Colour, Terminal};
 use serde_json::Value;
 use similar::{Algorithm, ChangeTag};
 
-use crate::decode;
-
 /// Number of unchanged lines that are shown before and after a change.
 const CONTEXT_LINES: usize = 2;
 
@@ -107,14 +105,14 @@ fn format_line(sign: ChangeTag, line: &str, skipped: usize, terminal: Option<Ter
 
 /// Decodes a value such as JSON into one field per line, unless the result exceeds `MAX_DECODED_BYTES`.
 fn decoded(value: &[u8]) -> Option<String> {
-    if decode::is_packed(value) {
-        decode::unpack(value, MAX_DECODED_BYTES)?;
+    if kv_decode::is_packed(value) {
+        kv_decode::unpack(value, MAX_DECODED_BYTES)?;
     }
     let mut buffer = vec![0; MAX_DECODED_BYTES];
     let mut text = io::Cursor::new(&mut buffer[..]);
-    match decode::decode(value)? {
+    match kv_decode::decode(value)? {
         Value::String(text) => return Some(text),
-        json if decode::is_object(value) => serde_yaml_ng::to_writer(&mut text, &json).ok()?,
+        json if kv_decode::is_object(value) => serde_yaml_ng::to_writer(&mut text, &json).ok()?,
         json => serde_json::to_writer_pretty(&mut text, &json).ok()?,
     }
     let length = text.position() as usize;
@@ -127,7 +125,10 @@ fn plain(value: &[u8]) -> String {
         Err(_) if value.len() <= MAX_ESCAPED_BYTES => value.escape_ascii().to_string(),
         Err(_) => {
             let (size, checksum) = (human_size(value.len() as u64), crc32c::crc32c(value));
-            format!("({}, {size}, CRC-32C {checksum:08x})", decode::kind(value))
+            format!(
+                "({}, {size}, CRC-32C {checksum:08x})",
+                kv_decode::kind(value)
+            )
         }
     }
 }

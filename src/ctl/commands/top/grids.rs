@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use kv_api::etcdserverpb::StatusResponse;
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
+use kv_doctor::{Cluster, Load, Node};
 
 use crate::commands::endpoint::role;
-use crate::doctor::{Cluster, Load, Node};
 
 pub(crate) fn members(cluster: &Cluster) -> Grid {
     let row = |node: &Node| match &node.status {

@@ -13,11 +13,11 @@ use clap::Args;
 use kv_cli::terminal::{Colour, Terminal};
 use kv_cli::{Failure, table, terminal};
 use kv_client::Config;
+use kv_doctor::{Cluster, logged_in};
 
 use self::changes::Changes;
 use self::grids::{clients, members};
 use crate::context::Context;
-use crate::doctor::{Cluster, logged_in};
 
 /// Delay between polls while no member answers.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -20,7 +20,7 @@ use super::cluster::{Cluster, Node};
 
 /// How urgent a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Level {
+pub enum Level {
     /// Requests fail now.
     Broken,
     /// Requests will fail after the next fault, or when a limit is reached.
@@ -30,7 +30,7 @@ pub(crate) enum Level {
 }
 
 impl Level {
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Level::Broken => "broken",
             Level::Risk => "risk",
@@ -41,11 +41,11 @@ impl Level {
 
 /// One problem that `doctor` has found. Its evidence and its fix may each have several lines.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Finding {
-    pub(crate) level: Level,
-    pub(crate) problem: String,
-    pub(crate) evidence: String,
-    pub(crate) fix: String,
+pub struct Finding {
+    pub level: Level,
+    pub problem: String,
+    pub evidence: String,
+    pub fix: String,
 }
 
 fn finding(
@@ -129,7 +129,7 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
 ];
 
 /// All findings, the most urgent first.
-pub(crate) fn examine(cluster: &Cluster) -> Vec<(&'static str, Finding)> {
+pub fn examine(cluster: &Cluster) -> Vec<(&'static str, Finding)> {
     let found = RULES.iter().flat_map(|(name, rule)| {
         let findings = rule(cluster).into_iter();
         findings.map(move |finding| (*name, finding))
@@ -144,7 +144,7 @@ pub(crate) fn examine(cluster: &Cluster) -> Vec<(&'static str, Finding)> {
 }
 
 /// The findings as JSON, for `kv doctor` and the console.
-pub(crate) fn to_json(cluster: &Cluster, findings: &[(&str, Finding)]) -> Value {
+pub fn to_json(cluster: &Cluster, findings: &[(&str, Finding)]) -> Value {
     let findings = findings.iter().map(|(name, finding)| {
         json!({
             "condition": name,

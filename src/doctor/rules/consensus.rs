@@ -6,7 +6,7 @@ use std::time::Duration;
 use kv_base::text::format_duration;
 
 use super::{Finding, Level, each, finding, list, rounded_duration};
-use crate::doctor::cluster::{Cluster, age};
+use crate::cluster::{Cluster, age};
 
 const FIX_OTHERS: &str = "Fix the other problems in this list first.";
 

@@ -9,7 +9,7 @@ use kv_base::text::human_size;
 
 use super::addresses::NAME_ALL_MEMBERS;
 use super::{Finding, Level, each, finding, list, rounded_duration};
-use crate::doctor::cluster::{Cluster, Node, age, has_full_disk};
+use crate::cluster::{Cluster, Node, age, has_full_disk};
 
 /// Part of each error with which a member reports damage.
 const DAMAGED: &str = "damaged data";

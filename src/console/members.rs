@@ -1,4 +1,4 @@
-//! The calls about the cluster: its members, the findings of [`crate::doctor`], and maintenance.
+//! The calls about the cluster: its members, the findings of [`kv_doctor`], and maintenance.
 
 use std::time::Duration;
 
@@ -6,13 +6,12 @@ use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmRequest, CompactionRequest, Member, MoveLeaderRequest};
 use kv_api::kvpb::RevisionAtRequest;
 use kv_client::{Client, Config};
+use kv_doctor::{Cluster, Node};
 use serde_json::{Value, json};
 
 use super::access::check_login;
 use super::call::{Call, required};
 use super::{Code, Error, Result, values};
-use crate::doctor;
-use crate::doctor::{Cluster, Node};
 
 /// Timeout for a leadership transfer. A leader aborts the transfer after an election timeout, which can be several
 /// seconds.
@@ -51,7 +50,7 @@ async fn query(call: &Call, ask: impl AsyncFn(&Config) -> Cluster) -> Result<(Cl
 }
 
 fn report(cluster: &Cluster) -> Value {
-    doctor::to_json(cluster, &doctor::examine(cluster))
+    kv_doctor::to_json(cluster, &kv_doctor::examine(cluster))
 }
 
 pub(crate) async fn list(call: &Call) -> Result<Value> {

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::{env, fs};
 
-const PAGE: &str = "console/page";
+const PAGE: &str = "page";
 
 /// Writes a Rust expression with the name and the content of each file of the console's page.
 fn main() -> Result<(), Box<dyn Error>> {

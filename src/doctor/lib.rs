@@ -15,3 +15,8 @@ pub(crate) use cluster::{Node, logged_in, probe};
 pub(crate) use explain::explain;
 pub(crate) use load::Load;
 pub(crate) use rules::{Finding, Level, examine, to_json};
+
+/// Formats a database size from a Status response.
+pub fn size(bytes: i64) -> String {
+    kv_base::text::human_size(bytes.max(0) as u64)
+}

@@ -15,7 +15,7 @@ const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
 const FRAME_MAGIC: &[u8] = b"\0k8s";
 
 /// Returns the decoded value, or `None` if its format is not recognised.
-pub(crate) fn decode(value: &[u8]) -> Option<Value> {
+pub fn decode(value: &[u8]) -> Option<Value> {
     if is_packed(value) {
         let unpacked = unpack(value, MAX_DECOMPRESSED_BYTES)?;
         // Decompress only once, because a gzip file can contain itself.
@@ -25,7 +25,7 @@ pub(crate) fn decode(value: &[u8]) -> Option<Value> {
 }
 
 /// Decompresses a value. Returns `None` if it is invalid, or expands to more than `max_bytes`.
-pub(crate) fn unpack(value: &[u8], max_bytes: usize) -> Option<Vec<u8>> {
+pub fn unpack(value: &[u8], max_bytes: usize) -> Option<Vec<u8>> {
     let mut unpacked = Vec::new();
     let decoder = if is_gzip(value) {
         Box::new(MultiGzDecoder::new(value))
@@ -56,11 +56,11 @@ fn open_frame(value: &[u8]) -> Option<Box<dyn Read + '_>> {
 }
 
 /// Returns true if the value has a format for [`unpack`].
-pub(crate) fn is_packed(value: &[u8]) -> bool {
+pub fn is_packed(value: &[u8]) -> bool {
     is_gzip(value) || value.starts_with(FRAME_MAGIC)
 }
 
-pub(crate) fn is_gzip(value: &[u8]) -> bool {
+pub fn is_gzip(value: &[u8]) -> bool {
     value.starts_with(&[0x1f, 0x8b])
 }
 
@@ -76,14 +76,14 @@ fn decode_plain(value: &[u8]) -> Option<Value> {
 }
 
 /// Returns true if the value is a protobuf-encoded Kubernetes object, also if Kubernetes has compressed it.
-pub(crate) fn is_object(value: &[u8]) -> bool {
+pub fn is_object(value: &[u8]) -> bool {
     let mut head = [0; kubernetes::MAGIC.len()];
     let mut plain = open_frame(value).unwrap_or(Box::new(value));
     plain.read_exact(&mut head).is_ok() && head == kubernetes::MAGIC
 }
 
 /// Describes the format of a value that cannot be printed.
-pub(crate) fn kind(value: &[u8]) -> &'static str {
+pub fn kind(value: &[u8]) -> &'static str {
     match value {
         _ if is_gzip(value) => "gzip",
         _ if is_object(value) => "a Kubernetes object",
@@ -92,14 +92,14 @@ pub(crate) fn kind(value: &[u8]) -> &'static str {
 }
 
 /// Returns the bytes as text if they are UTF-8 without control characters, other than newline and tab.
-pub(crate) fn text(bytes: &[u8]) -> Option<&str> {
+pub fn text(bytes: &[u8]) -> Option<&str> {
     let text = str::from_utf8(bytes).ok()?;
     let is_harmless = |c: char| matches!(c, '\n' | '\t') || !c.is_control();
     text.chars().all(is_harmless).then_some(text)
 }
 
 /// Converts bytes to text, or to a `base64` object if they are binary.
-pub(crate) fn readable(bytes: &[u8]) -> Value {
+pub fn readable(bytes: &[u8]) -> Value {
     text(bytes).map_or_else(|| json!({ "base64": to_base64(bytes) }), Value::from)
 }
 

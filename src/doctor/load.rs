@@ -6,25 +6,25 @@ use super::cluster::{Node, SAMPLE_INTERVAL};
 
 /// What one client has used with one priority.
 #[derive(Debug, Default)]
-pub(crate) struct Load {
+pub struct Load {
     /// `user:NAME`, `cert:NAME`, an address, `local` for the member itself, or `others`.
-    pub(crate) client: String,
-    pub(crate) priority: String,
+    pub client: String,
+    pub priority: String,
     /// Calls per second.
-    pub(crate) calls: f64,
+    pub calls: f64,
     /// Rejections per second.
-    pub(crate) rejected: f64,
+    pub rejected: f64,
     /// The average number of threads that have worked for the client.
-    pub(crate) work: f64,
+    pub work: f64,
     /// The average number of its calls that have waited.
-    pub(crate) waiting: f64,
+    pub waiting: f64,
     /// The bytes that it holds now.
-    pub(crate) memory: f64,
+    pub memory: f64,
 }
 
 impl Load {
     /// Returns the load of each active client, summed over `nodes`. The client with the most work comes first.
-    pub(crate) fn on<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Vec<Load> {
+    pub fn on<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Vec<Load> {
         const LABELS: [&str; 2] = ["client", "priority"];
         const COUNTERS: [&str; 4] = [
             "kv_client_calls_total",

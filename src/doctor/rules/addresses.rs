@@ -7,7 +7,7 @@ use kv_cli::advice;
 use kv_net::Url;
 
 use super::{Finding, Level, each, finding, list};
-use crate::doctor::cluster::{Cluster, Node, Silence, without_scheme};
+use crate::cluster::{Cluster, Node, Silence, without_scheme};
 
 /// The fix if a member did not get the user's password or token.
 pub(crate) const NAME_ALL_MEMBERS: &str = "Run kv doctor or kv console with all members in --endpoints. If the first one has TLS, all need TLS.";

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kv_api::etcdserverpb::Member;
 
 use super::{Finding, Level, finding, list, rounded_duration};
-use crate::doctor::cluster::{Cluster, age};
+use crate::cluster::{Cluster, age};
 
 pub(crate) fn single_member(cluster: &Cluster) -> Vec<Finding> {
     if cluster.voters().count() != 1 {

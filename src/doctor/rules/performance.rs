@@ -3,8 +3,8 @@
 use kv_base::text::human_size;
 
 use super::{Finding, Level, each, finding, rounded_duration};
-use crate::doctor::Load;
-use crate::doctor::cluster::{Cluster, age};
+use crate::Load;
+use crate::cluster::{Cluster, age};
 
 /// Minimum number of samples for the 99th percentile. With fewer, one outlier such as the first operation after startup
 /// can dominate it.

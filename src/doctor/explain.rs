@@ -13,7 +13,7 @@ use kv_cli::{Diagnostics, Failure};
 use kv_client::{Client, Config};
 
 use super::cluster::{Cluster, has_full_disk, own_certificate};
-use crate::long_call::size;
+use crate::size;
 
 /// The least timeout for a diagnostic request. It is short because it delays the error message.
 const TIMEOUT: Duration = Duration::from_secs(1);
