@@ -236,7 +236,7 @@ def errors_page(_):
     errors = find_all(rf"^    (\w+) (?:\{{.*?\}} )?(\w+) ({STRING}),$", tables, count)
     texts = {name: string(text).replace(":?}", "}") for name, _, text in errors}
 
-    source = (SOURCE / "cli/advice.rs").read_text().partition("#[cfg(test)]")[0]
+    source = (SOURCE / "cmdline/advice.rs").read_text().partition("#[cfg(test)]")[0]
     rows = find_all(rf"^    Row\(\s*(?:({STRING})|\w+::(\w+)\.text\(\)),\s+({STRING})", source, source.count("\n    Row("))
     advice = {texts[name] if name else string(words): string(text) for words, name, text in rows}
 
@@ -268,7 +268,7 @@ PAGES = {
     "flags.md": (FLAGS, flags_page, "the help of kv server"),
     "commands.md": (COMMANDS, commands_page, "the help of each command"),
     "metrics.md": (METRICS, metrics_page, "src/base/metrics.rs and src/archive/metrics.rs"),
-    "errors.md": (ERRORS, errors_page, "src/api/error/catalogue.rs and src/cli/advice.rs"),
+    "errors.md": (ERRORS, errors_page, "src/api/error/catalogue.rs and src/cmdline/advice.rs"),
 }
 
 

@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
-use kv_cli::complete::shells;
-use kv_cli::{Failure, Voice, examples, help, parse};
+use kv_cmdline::complete::shells;
+use kv_cmdline::{Failure, Voice, examples, help, parse};
 
 use crate::{manual, programs};
 
@@ -148,5 +148,5 @@ fn print(bytes: &[u8]) -> ExitCode {
 
 fn usage_error(message: &str) -> ExitCode {
     let advice = "Run 'kv --help' for usage.\n".into();
-    kv_cli::end(Voice::Own, Err(Failure::error(message).with_advice(advice)))
+    kv_cmdline::end(Voice::Own, Err(Failure::error(message).with_advice(advice)))
 }

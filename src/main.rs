@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use kv_cli::complete::shells;
+use kv_cmdline::complete::shells;
 use kv_server::discovery;
 
 mod about;

@@ -8,7 +8,7 @@ use std::io;
 use clap::{Arg, Command};
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, roman};
-use kv_cli::Voice;
+use kv_cmdline::Voice;
 use kv_server::flags;
 use kv_server::flags::Support;
 

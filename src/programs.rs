@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, Command, CommandFactory};
-use kv_cli::Voice;
-use kv_cli::complete::shells::PartialLine;
-use kv_cli::complete::{Candidate, Cursor, shells};
+use kv_cmdline::Voice;
+use kv_cmdline::complete::shells::PartialLine;
+use kv_cmdline::complete::{Candidate, Cursor, shells};
 use kv_ctl::Ctl;
 use kv_server::discovery::serve;
 use kv_server::flags;
@@ -118,7 +118,7 @@ pub(crate) fn complete(name: &str, asked: &[OsString]) -> ExitCode {
     };
     let cursor = Cursor::find(&root, words);
     let candidates = cursor.candidates(|what| ask(name, what, &cursor));
-    match kv_cli::write(shells::answer(&asked, &typed, candidates).as_bytes()) {
+    match kv_cmdline::write(shells::answer(&asked, &typed, candidates).as_bytes()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }
@@ -132,7 +132,7 @@ pub(crate) fn complete_for_cobra(name: &str, words: &[OsString]) -> ExitCode {
     let cursor = Cursor::find(&root, &words);
     let candidates = cursor.candidates(|what| ask(name, what, &cursor));
     let typed = words.last().map_or("", String::as_str);
-    match kv_cli::write(shells::for_cobra(typed, &candidates).as_bytes()) {
+    match kv_cmdline::write(shells::for_cobra(typed, &candidates).as_bytes()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }

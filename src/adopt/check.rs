@@ -11,8 +11,8 @@ use std::time::Duration;
 use clap::Args;
 use kv_base::Fault;
 use kv_base::text::{format_duration, human_size};
-use kv_cli::terminal::Terminal;
-use kv_cli::{Failure, Voice, progress, terminal};
+use kv_cmdline::terminal::Terminal;
+use kv_cmdline::{Failure, Voice, progress, terminal};
 use kv_ctl::Globals;
 use kv_doctor::peer_objection;
 use kv_etcd_files::database::{Contents, Database};
@@ -54,7 +54,8 @@ impl Check {
     pub(crate) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let shown = self.path.display().to_string();
         let found = self.path.metadata();
-        let found = found.map_err(|error| Failure::error(kv_cli::unreadable(&shown, &error)))?;
+        let found =
+            found.map_err(|error| Failure::error(kv_cmdline::unreadable(&shown, &error)))?;
         if found.is_file() && is_certificate(&self.path) {
             let checked = tls::check_certificate(&shown, &globals.key, &globals.cacert);
             checked.map_err(|reason| Failure::error(format!("kv rejects {shown}: {reason}")))?;
@@ -63,7 +64,7 @@ impl Check {
             } else {
                 ""
             };
-            return kv_cli::write(format!("kv accepts {shown}.{rest}\n").as_bytes());
+            return kv_cmdline::write(format!("kv accepts {shown}.{rest}\n").as_bytes());
         }
         let bar = progress::time(Voice::Own, format!("reading {shown}"));
         let report = if found.is_dir() {
@@ -79,7 +80,7 @@ impl Check {
         let report =
             report.map_err(|fault| Failure::error(format!("cannot import {shown}: {fault}")))?;
         let report = format!("{shown} {}\n", report.join("\n"));
-        kv_cli::write(terminal::wrap(&report, Terminal::output()).as_bytes())
+        kv_cmdline::write(terminal::wrap(&report, Terminal::output()).as_bytes())
     }
 }
 

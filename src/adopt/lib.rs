@@ -3,14 +3,14 @@
 //! Each command has one file. The commands take the global flags of `kv ctl`, and get the same [`Context`].
 
 mod check;
-pub(crate) mod follow;
+pub mod follow;
 mod plan;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use kv_cli::{Failure, Voice, driver, parse};
+use kv_cmdline::{Failure, Voice, driver, parse};
 use kv_ctl::{Context, Globals};
 
 /// Move from etcd to kv, and back
@@ -48,7 +48,7 @@ pub fn command() -> clap::Command {
 
 /// Runs the program; the first argument is its name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
-    kv_cli::end(Voice::Own, run(&args))
+    kv_cmdline::end(Voice::Own, run(&args))
 }
 
 fn run(args: &[OsString]) -> Result<(), Failure> {

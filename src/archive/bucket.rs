@@ -48,7 +48,10 @@ impl Bucket {
         }
         let created = DirBuilder::new().recursive(true).mode(0o700).create(url);
         created.map_err(|error| {
-            Error::Failed(format!("cannot create {url}: {}", kv_cli::reason(&error)))
+            Error::Failed(format!(
+                "cannot create {url}: {}",
+                kv_cmdline::reason(&error)
+            ))
         })
     }
 

@@ -41,7 +41,7 @@ impl Keys {
             ))
         };
         let text =
-            std::fs::read_to_string(path).map_err(|error| invalid(&kv_cli::reason(&error)))?;
+            std::fs::read_to_string(path).map_err(|error| invalid(&kv_cmdline::reason(&error)))?;
         let keys: Option<Vec<Key>> = Zeroizing::new(text)
             .split_whitespace()
             .map(Key::parse)

@@ -41,7 +41,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use kv_adopt::follow::side::Stop;
 use kv_base::Fault;
 use kv_base::text::go;
-use kv_cli::{Exit, Failure, Voice, driver, parse};
+use kv_cmdline::{Exit, Failure, Voice, driver, parse};
 use kv_ctl::{Context, Globals};
 use kv_runtime::signals::Signals;
 
@@ -103,7 +103,7 @@ pub fn command() -> clap::Command {
 
 /// Runs the program; the first argument is its name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
-    kv_cli::end(Voice::Own, run(&args))
+    kv_cmdline::end(Voice::Own, run(&args))
 }
 
 fn run(args: &[OsString]) -> std::result::Result<(), Failure> {
@@ -170,7 +170,7 @@ enum Error {
     Failed(String),
     #[error(transparent)]
     Cluster(#[from] Stop),
-    #[error("cannot use a temporary file: {}; free some disk space, or choose another directory", kv_cli::reason(.0))]
+    #[error("cannot use a temporary file: {}; free some disk space, or choose another directory", kv_cmdline::reason(.0))]
     Scratch(#[from] io::Error),
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
 use http::{HeaderValue, Request, Response, StatusCode};
-use kv_cli::Failure;
+use kv_cmdline::Failure;
 use kv_net::rpc::body::{Body, answer};
 use kv_net::{Bound, Remote, RequestBody, Service, Settings, Url};
 use kv_runtime::task;

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use kv_base::text::quote_for_shell;
-use kv_cli::Failure;
 use kv_client::history::{self, Point};
+use kv_cmdline::Failure;
 use kv_utl::scratch::Scratch;
 
 use super::catalog::{Catalog, Chain, History, Moment, start_of};
@@ -65,7 +65,7 @@ impl Restore {
         let file = quote_for_shell(&self.file.to_string_lossy());
         let tool = if is_for_etcd { "etcdutl" } else { "kv utl" };
         let unit = if keys == 1 { "key" } else { "keys" };
-        kv_cli::say(format_args!(
+        kv_cmdline::say(format_args!(
             "Restored {moment} to {file}: {keys} {unit}.\n\
              Next, on each member, with its --name, --data-dir and cluster flags:\n  \
              {tool} snapshot restore {file} --bump-revision={bump} --mark-compacted"

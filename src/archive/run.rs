@@ -15,8 +15,8 @@ use clap::Args;
 use futures_util::FutureExt;
 use kv_adopt::follow::copy;
 use kv_adopt::follow::side::Side;
-use kv_cli::Failure;
 use kv_client::Config;
+use kv_cmdline::Failure;
 use kv_ctl::Context;
 use kv_runtime::blocking::blocking;
 use kv_runtime::signals::Signals;
@@ -218,7 +218,7 @@ impl Archiver {
         else {
             return;
         };
-        kv_cli::remark(format_args!(
+        kv_cmdline::remark(format_args!(
             "The chain {} continues after {}.",
             writer.id, writer.end
         ));
@@ -313,7 +313,7 @@ impl Archiver {
             .started_ms
             .map(|time_ms| base_pause.saturating_sub(age(time_ms)));
         if let Some(pause) = pause.filter(|pause| !pause.is_zero() && !is_urgent) {
-            kv_cli::remark(format_args!(
+            kv_cmdline::remark(format_args!(
                 "The last snapshot is recent, so the next chain begins in {} s.",
                 pause.as_secs()
             ));
@@ -385,7 +385,7 @@ impl Archiver {
         let writer = self
             .retry(async || base.upload(&self.archive.bucket).await)
             .await;
-        kv_cli::remark(format_args!(
+        kv_cmdline::remark(format_args!(
             "The chain {} begins with {}.",
             writer.id, writer.end
         ));
@@ -549,7 +549,7 @@ impl Archiver {
                 sleep(self.options.base_pause.max(RETRY_PAUSE)).await;
             }
             if let Err(error) = self.delete_expired().await {
-                kv_cli::remark(format_args!("Warning: old chains are kept: {error}"));
+                kv_cmdline::remark(format_args!("Warning: old chains are kept: {error}"));
             }
         }
     }
@@ -559,7 +559,7 @@ impl Archiver {
         for chain in verify::untested(&self.archive, &catalog) {
             match verify::test_and_record(&self.archive, &catalog, chain).await? {
                 None => {
-                    kv_cli::remark(format_args!("The test restore of {} has passed.", chain.id))
+                    kv_cmdline::remark(format_args!("The test restore of {} has passed.", chain.id))
                 }
                 Some(error) => self.report(Error::Damaged(format!(
                     "the test restore of {} has failed: {error}",
@@ -608,7 +608,7 @@ impl Archiver {
         self.metrics.failures.fetch_add(1, Relaxed);
         let text = error.to_string();
         if self.reported.replace(text.clone()) != text {
-            kv_cli::remark(format_args!("Warning: {text}"));
+            kv_cmdline::remark(format_args!("Warning: {text}"));
         }
     }
 }

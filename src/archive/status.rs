@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use kv_base::text::format_duration;
-use kv_cli::{Exit, Failure, Format};
+use kv_cmdline::{Exit, Failure, Format};
 use kv_ctl::Context;
 use serde_json::{Value, json};
 
@@ -36,7 +36,7 @@ impl Status {
                 let problems = problems
                     .iter()
                     .map(|problem| format!("Problem: {problem}\n"));
-                kv_cli::show(&format!(
+                kv_cmdline::show(&format!(
                     "{}{summary}\n{}",
                     periods(&catalog),
                     String::from_iter(problems)
@@ -44,7 +44,9 @@ impl Status {
             }
             Format::Json => {
                 let chains = Value::from_iter(catalog.chains.iter().map(to_json));
-                kv_cli::say(json!({"summary": summary, "problems": problems, "chains": chains}));
+                kv_cmdline::say(
+                    json!({"summary": summary, "problems": problems, "chains": chains}),
+                );
             }
             _ => {
                 return Err(Failure::feature(

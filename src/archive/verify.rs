@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use kv_cli::Failure;
 use kv_client::history::Point;
+use kv_cmdline::Failure;
 use kv_utl::scratch::Scratch;
 
 use super::bucket::Bucket;
@@ -43,7 +43,7 @@ pub(super) async fn verify(archive: &Archive, id: Option<&str>) -> Result<()> {
     for chain in catalog.select(id)? {
         let next = comparable(archive, &catalog, chain);
         match test(archive, chain, next).await {
-            Ok(compared) => kv_cli::say(format_args!(
+            Ok(compared) => kv_cmdline::say(format_args!(
                 "{}: restorable up to revision {}{}",
                 chain.id,
                 chain.end.revision,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use indicatif::ProgressBar;
-use kv_cli::{Failure, Voice, progress};
+use kv_cmdline::{Failure, Voice, progress};
 use kv_runtime::blocking::blocking;
 use kv_utl::database::Database;
 use prost::Message;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
 use kv_base::text::go;
-use kv_cli::terminal::Terminal;
-use kv_cli::{Failure, OWN, Voice, password};
 use kv_client::{Client, Config};
+use kv_cmdline::terminal::Terminal;
+use kv_cmdline::{Failure, OWN, Voice, password};
 use kv_net::{Dialer, tls};
 use kv_runtime::task;
 use parking_lot::Mutex;
@@ -59,7 +59,7 @@ pub(crate) struct Global {
     cacert: String,
 
     /// connect as root with the key file of the cluster, instead of --cacert, --cert and --key
-    #[arg(long, global = true, default_value = "", hide_default_value = true, help_heading = kv_cli::OWN)]
+    #[arg(long, global = true, default_value = "", hide_default_value = true, help_heading = kv_cmdline::OWN)]
     cluster_key_file: String,
 
     /// identify HTTPS client using this SSL certificate file

@@ -1,6 +1,6 @@
 //! Chooses the key of each request: sequentially, uniformly at random, or with a Zipf distribution.
 
-use kv_cli::Failure;
+use kv_cmdline::Failure;
 
 /// A prime larger than any key space. Multiplying by it spreads the popular keys over the key space.
 const SCATTER: u128 = (1 << 61) - 1;

@@ -2,7 +2,7 @@
 
 use futures_util::TryFutureExt;
 use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_cli::{Failure, OWN};
+use kv_cmdline::{Failure, OWN};
 
 use super::flags::Global;
 use super::load;

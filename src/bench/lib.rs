@@ -33,8 +33,8 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use kv_cli::parse::Line;
-use kv_cli::{Exit, Failure, Voice, about, driver, help, parse};
+use kv_cmdline::parse::Line;
+use kv_cmdline::{Exit, Failure, Voice, about, driver, help, parse};
 use kv_runtime::task;
 use tokio::runtime::Builder;
 
@@ -120,12 +120,12 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
 
 /// Reports a usage error. etcd's tool prints it twice and exits with 255.
 fn usage_error(voice: Voice, failure: &Failure) -> ExitCode {
-    kv_cli::print_error(voice, failure);
+    kv_cmdline::print_error(voice, failure);
     if voice == Voice::Own {
         return ExitCode::from(failure.exit.code());
     }
     let message = failure.message.as_deref().unwrap_or_default();
-    kv_cli::eprint(&format!("{message}\n"));
+    kv_cmdline::eprint(&format!("{message}\n"));
     ExitCode::from(255)
 }
 
@@ -134,10 +134,10 @@ fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {
     match outcome {
         Err(failure) if voice == Voice::Etcd => {
             let message = failure.message.unwrap_or_default();
-            kv_cli::eprint(&format!("{message}{}\n", failure.advice));
+            kv_cmdline::eprint(&format!("{message}{}\n", failure.advice));
             ExitCode::FAILURE
         }
-        outcome => kv_cli::end(voice, outcome),
+        outcome => kv_cmdline::end(voice, outcome),
     }
 }
 
@@ -145,7 +145,7 @@ fn run(voice: Voice, line: &Line<'_>) -> Result<(), Failure> {
     if voice == Voice::Etcd && line.shows_help() {
         // Unlike etcdutl, etcd's tool begins its help with the command's description.
         let about = line.command().get_about().cloned().unwrap_or_default();
-        kv_cli::write(format!("{about}\n\n").as_bytes())?;
+        kv_cmdline::write(format!("{about}\n\n").as_bytes())?;
     }
     let takes_none = voice == Voice::Own && line.command().get_positionals().next().is_none();
     let check = |line: &Line<'_>| match line.words.first() {

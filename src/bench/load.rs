@@ -5,9 +5,9 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use kv_cli::terminal::Terminal;
-use kv_cli::{Failure, Voice, progress};
 use kv_client::Error;
+use kv_cmdline::terminal::Terminal;
+use kv_cmdline::{Failure, Voice, progress};
 use kv_runtime::task;
 use kv_runtime::task::Task;
 use parking_lot::Mutex;
@@ -209,7 +209,7 @@ impl Progress {
             match self {
                 Progress::Appending => {
                     // Ignore write errors: the terminal may be gone.
-                    let _ = kv_cli::write(format!("{text}\n").as_bytes());
+                    let _ = kv_cmdline::write(format!("{text}\n").as_bytes());
                 }
                 Progress::Overwriting => {
                     let width = Terminal::errors().map_or(0, |terminal| terminal.width - 1);
@@ -218,7 +218,7 @@ impl Progress {
                         left.map_or(String::new(), |time| format!("  {}", progress::left(time)));
                     let text = text.chars().take(width.saturating_sub(left.len()));
                     let text = String::from_iter(text) + &left;
-                    kv_cli::eprint(&format!("\r{text}\x1b[K"));
+                    kv_cmdline::eprint(&format!("\r{text}\x1b[K"));
                 }
             }
         }
@@ -226,7 +226,7 @@ impl Progress {
 
     fn clear() {
         if Terminal::errors().is_some() {
-            kv_cli::eprint("\r\x1b[K");
+            kv_cmdline::eprint("\r\x1b[K");
         }
     }
 }

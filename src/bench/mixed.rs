@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use kv_api::error::Detailed;
 use kv_api::etcdserverpb::{PutRequest, RangeRequest, TxnRequest, WatchResponse};
 use kv_api::mvccpb::KeyValue;
-use kv_cli::{Failure, OWN};
 use kv_client::{Client, Keys, Watcher};
+use kv_cmdline::{Failure, OWN};
 
 use super::flags::Global;
 use super::keys::{KeySpace, random_bytes};

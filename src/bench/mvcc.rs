@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use kv_api::etcdserverpb::TxnRequest;
 use kv_api::kvpb::Origin;
 use kv_base::tables::Batch;
-use kv_cli::{Failure, Voice};
+use kv_cmdline::{Failure, Voice};
 use kv_state::mvcc::Store;
 use kv_storage::tables::Tables;
 
@@ -69,7 +69,7 @@ impl Mvcc {
     pub(crate) fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let Command::Put(put) = &self.command;
         if !put.cpuprofile.is_empty() || !put.memprofile.is_empty() {
-            kv_cli::eprint(
+            kv_cmdline::eprint(
                 "--cpuprofile and --memprofile have no effect: kv does not write Go profiles\n",
             );
         }
@@ -86,7 +86,7 @@ impl Mvcc {
     fn measure(&self, wanted: &Put, tables: &Tables, global: &Global) -> Result<Outcome, Failure> {
         let mut store = Store::restore(tables, CACHE_BYTES).map_err(Failure::error)?;
         if global.voice == Voice::Etcd {
-            kv_cli::say(r#"{"level":"info","msg":"kvstore restored","current-rev":1}"#);
+            kv_cmdline::say(r#"{"level":"info","msg":"kvstore restored","current-rev":1}"#);
         }
         let interval = Duration::from_millis(self.batch_interval.max(0) as u64);
         let each = if wanted.txn { wanted.txn_ops.max(0) } else { 1 };

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kv_cli::Failure;
+use kv_cmdline::Failure;
 use kv_runtime::threads;
 use tokio::sync::Semaphore;
 

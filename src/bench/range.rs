@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 
 use kv_api::etcdserverpb::RangeRequest;
-use kv_cli::{Failure, parse};
 use kv_client::{Client, Error, prefix_end};
+use kv_cmdline::{Failure, parse};
 
 use super::flags::{Form, Global};
 use super::load;
@@ -59,7 +59,7 @@ pub(super) fn announce(consistency: &str, global: &Global) -> Result<bool, Failu
         }
     };
     if global.write_out == Form::Simple {
-        kv_cli::say(format_args!("bench with {kind} range"));
+        kv_cmdline::say(format_args!("bench with {kind} range"));
     }
     Ok(consistency == "l")
 }

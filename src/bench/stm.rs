@@ -6,9 +6,9 @@ use std::time::Duration;
 use kv_api::etcdserverpb::compare::TargetUnion;
 use kv_api::etcdserverpb::{RangeRequest, TxnRequest};
 use kv_api::v3lockpb::{LockRequest, UnlockRequest};
-use kv_cli::Failure;
 use kv_client::concurrency::compare;
 use kv_client::{Client, QueueEntry, Session};
+use kv_cmdline::Failure;
 
 use super::flags::Global;
 use super::keys::{key, random_bytes};

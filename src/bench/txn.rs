@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
-use kv_cli::{Failure, OWN, parse};
+use kv_cmdline::{Failure, OWN, parse};
 
 use super::flags::Global;
 use super::keys::{KeySpace, key};

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use kv_api::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
 use kv_api::mvccpb::Event;
-use kv_cli::Failure;
 use kv_client::{Client, Keys, MAX_UNREAD_BYTES, MAX_UNREAD_RESPONSES};
+use kv_cmdline::Failure;
 use kv_runtime::task;
 
 use super::flags::Global;

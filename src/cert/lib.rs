@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use std::{fs, io};
 
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum, ValueHint, value_parser};
-use kv_cli::{Failure, Voice, help};
+use kv_cmdline::{Failure, Voice, help};
 use kv_net::tls::{ClusterKey, is_from_client_ca, is_key_of};
 
 /// File modes.
@@ -91,8 +91,8 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Command::Client(client) => client.issue(),
         Command::Rotate { step, file } => rotate(step, &file),
     };
-    let outcome = advice.map(kv_cli::remark).map_err(Failure::error);
-    kv_cli::end(Voice::Own, outcome)
+    let outcome = advice.map(kv_cmdline::remark).map_err(Failure::error);
+    kv_cmdline::end(Voice::Own, outcome)
 }
 
 fn init(file: &str) -> Result<String, String> {
@@ -170,7 +170,11 @@ fn write(path: &Path, mode: u32, text: &str) -> Result<(), String> {
 }
 
 fn unwritable(path: &Path, error: &io::Error) -> String {
-    format!("cannot write {}: {}", path.display(), kv_cli::reason(error))
+    format!(
+        "cannot write {}: {}",
+        path.display(),
+        kv_cmdline::reason(error)
+    )
 }
 
 /// Creates a file with `mode`, or replaces it atomically. A replaced file keeps its owner and mode, so that a service

@@ -1,8 +1,8 @@
 //! Checks the number of positional arguments, which are fields of their command.
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
-use kv_cli::parse::Line;
-use kv_cli::{Failure, definition, parse};
+use kv_cmdline::parse::Line;
+use kv_cmdline::{Failure, definition, parse};
 
 /// Returns the parser of an argument that is text. It replaces bytes that are not UTF-8.
 pub(crate) fn text() -> impl TypedValueParser<Value = String> {
@@ -68,7 +68,7 @@ pub(crate) fn are_missing(line: &Line<'_>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use kv_cli::Voice;
+    use kv_cmdline::Voice;
 
     /// clap would hide the flag from that command.
     #[test]

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
-use kv_cli::{Exit, Failure, progress};
 use kv_client::{Client, Config};
+use kv_cmdline::{Exit, Failure, progress};
 
 use crate::context::Context;
 
@@ -55,7 +55,7 @@ pub(crate) async fn choose(context: &mut Context) -> Result<String, Failure> {
     if !best.is_current {
         warn_of_old_data(&best.endpoint);
     } else if progress::is_shown(context.voice) {
-        kv_cli::remark(format_args!("Saving the data of {}", best.endpoint));
+        kv_cmdline::remark(format_args!("Saving the data of {}", best.endpoint));
     }
     Ok(best.endpoint)
 }
@@ -75,7 +75,7 @@ pub(crate) async fn check(endpoint: &str, config: &Config) {
 }
 
 fn warn_of_old_data(endpoint: &str) {
-    kv_cli::remark(format_args!(
+    kv_cmdline::remark(format_args!(
         "Warning: {endpoint} reaches no quorum, so its snapshot may lack the latest writes."
     ));
 }

@@ -33,5 +33,5 @@ pub(crate) fn not_started(program: &std::ffi::OsStr, error: &std::io::Error) -> 
         let name = go::quote(name.as_bytes());
         return format!("exec: {name}: executable file not found in $PATH");
     }
-    format!("fork/exec {name}: {}", kv_cli::reason(error))
+    format!("fork/exec {name}: {}", kv_cmdline::reason(error))
 }

@@ -6,10 +6,10 @@ use kv_api::etcdserverpb::{
     AuthRoleListRequest, AuthUserListRequest, MemberListRequest, StatusRequest,
 };
 use kv_base::text::go;
-use kv_cli::complete::keys::{MAX_CANDIDATES, keys};
-use kv_cli::complete::{Candidate, Cursor};
-use kv_cli::{Voice, driver};
 use kv_client::{Client, Config};
+use kv_cmdline::complete::keys::{MAX_CANDIDATES, keys};
+use kv_cmdline::complete::{Candidate, Cursor};
+use kv_cmdline::{Voice, driver};
 
 use crate::flags::Globals;
 

@@ -8,10 +8,10 @@ use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
 use kv_base::text::quote_bytes_for_shell;
-use kv_cli::parse::Line;
-use kv_cli::terminal::Terminal;
-use kv_cli::{Exit, Failure, Format, Voice};
 use kv_client::{Client, Config};
+use kv_cmdline::parse::Line;
+use kv_cmdline::terminal::Terminal;
+use kv_cmdline::{Exit, Failure, Format, Voice};
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::{Level, tool};
 
@@ -110,7 +110,7 @@ impl Context {
         tool::start(level, telemetry::Format::Json, self.logger);
         if globals.debug {
             for line in &globals.variables {
-                kv_cli::remark(line);
+                kv_cmdline::remark(line);
             }
         }
         let format = Format::parse(&globals.write_out, self.voice)?;
@@ -157,7 +157,7 @@ impl Context {
             let found = kv_client::discover(domain, name, globals.insecure_discovery).await;
             let (found, left) = found.map_err(Failure::error)?;
             for url in left {
-                kv_cli::remark(format_args!(
+                kv_cmdline::remark(format_args!(
                     "ignoring discovered insecure endpoint {url:?}"
                 ));
             }
@@ -216,7 +216,7 @@ impl Context {
             return Ok(config);
         }
         if let Some(reason) = config.distrust(endpoint) {
-            kv_cli::remark(format_args!(
+            kv_cmdline::remark(format_args!(
                 "Warning: {endpoint:?} gets no password or token: {reason}."
             ));
         }
@@ -299,7 +299,7 @@ impl Context {
     }
 
     pub fn write(&self, bytes: &[u8]) -> Result<(), Failure> {
-        kv_cli::write(bytes)
+        kv_cmdline::write(bytes)
     }
 
     /// Returns buffered standard input.

@@ -1,7 +1,7 @@
 //! The shared output of commands that report their result in sentences.
 
 use kv_api::etcdserverpb::{AuthUserAddResponse, ResponseHeader};
-use kv_cli::Format;
+use kv_cmdline::Format;
 use prost::Message;
 use serde_json::Value;
 

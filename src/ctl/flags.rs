@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::{Arg, Args, Command};
 use kv_base::text::{format_duration, go};
-use kv_cli::definition::Kind;
-use kv_cli::parse::Line;
-use kv_cli::{Exit, Failure, OWN, Voice, definition};
+use kv_cmdline::definition::Kind;
+use kv_cmdline::parse::Line;
+use kv_cmdline::{Exit, Failure, OWN, Voice, definition};
 use kv_net::{Dialer, tls};
 use kv_runtime::telemetry::{Level, tool};
 

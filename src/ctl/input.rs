@@ -3,12 +3,12 @@
 use std::io::BufRead;
 
 use kv_base::text::go;
-pub(crate) use kv_cli::password::ask as ask_password;
-use kv_cli::{Exit, Failure};
+pub(crate) use kv_cmdline::password::ask as ask_password;
+use kv_cmdline::{Exit, Failure};
 
 /// Asks on standard error, and fails unless the user answers yes.
 pub(crate) fn confirm(question: &str, input: &mut impl BufRead) -> Result<(), Failure> {
-    kv_cli::eprint(&format!("{question} [y/N] "));
+    kv_cmdline::eprint(&format!("{question} [y/N] "));
     let mut answer = String::new();
     let read = input.read_line(&mut answer);
     read.map_err(Failure::input)?;
@@ -16,7 +16,7 @@ pub(crate) fn confirm(question: &str, input: &mut impl BufRead) -> Result<(), Fa
         return Ok(());
     }
     // The answer is no error, but the exit code must still stop a chain of commands.
-    kv_cli::remark("Nothing was changed.");
+    kv_cmdline::remark("Nothing was changed.");
     Err(Failure::reported(Exit::Error))
 }
 

@@ -25,8 +25,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 pub use context::{Context, Settings};
 pub use flags::Globals;
-use kv_cli::help::Group;
-use kv_cli::{Exit, Failure, Voice, about, definition, driver, examples, parse};
+use kv_cmdline::help::Group;
+use kv_cmdline::{Exit, Failure, Voice, about, definition, driver, examples, parse};
 pub use render::{JsonStyle, Page, Render, RenderOptions, render};
 
 /// The command line.
@@ -113,7 +113,7 @@ commands! {
 /// Runs the program; the first argument is its name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     let voice = Voice::of(&args);
-    kv_cli::end(voice, run(voice, &args))
+    kv_cmdline::end(voice, run(voice, &args))
 }
 
 /// Returns the clap definitions, named `etcdctl` or `kv ctl`.
@@ -208,7 +208,7 @@ mod tests {
     #[test]
     fn the_help_names_every_command() {
         let root = program(Voice::Own);
-        let help = kv_cli::help::help(&[&root]);
+        let help = kv_cmdline::help::help(&[&root]);
         for command in root
             .get_subcommands()
             .filter(|command| !command.is_hide_set())

@@ -8,8 +8,8 @@ use kv_api::json::{Escape, ShowBytes};
 use kv_api::mvccpb::KeyValue;
 use kv_base::text::table::Grid;
 use kv_base::text::{go, human_size};
-use kv_cli::terminal::{Colour, Terminal};
-use kv_cli::{Failure, Format, table};
+use kv_cmdline::terminal::{Colour, Terminal};
+use kv_cmdline::{Failure, Format, table};
 use prost::Message;
 use serde_json::Value;
 

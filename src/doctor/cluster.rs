@@ -13,10 +13,10 @@ use kv_api::etcdserverpb::{
     MemberListRequest, RangeRequest, StatusRequest, StatusResponse,
 };
 use kv_base::disk_space;
-use kv_cli::advice;
-use kv_cli::complete::keys::keys;
 use kv_client::history::Keys;
 use kv_client::{Client, Config, Endpoint, Metrics};
+use kv_cmdline::advice;
+use kv_cmdline::complete::keys::keys;
 use kv_net::tls::Summary;
 use kv_net::{Address, Dialer, Target, Url, tls};
 

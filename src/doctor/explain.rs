@@ -9,8 +9,8 @@ use kv_api::error::{ApiError, Unlisted};
 use kv_api::etcdserverpb::{
     AuthRoleGetRequest, AuthUserGetRequest, AuthUserListRequest, StatusResponse,
 };
-use kv_cli::{Diagnostics, Failure};
 use kv_client::{Client, Config};
+use kv_cmdline::{Diagnostics, Failure};
 
 use super::cluster::{Cluster, has_full_disk, own_certificate};
 use crate::size;

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueHint};
 use control::{Action, MemberState, Request, State};
-use kv_cli::{Failure, Voice, driver, help};
+use kv_cmdline::{Failure, Voice, driver, help};
 use tokio::time::Instant;
 
 const DEFAULT_DIR: &str = "local.etcd";
@@ -80,7 +80,7 @@ pub fn default_dir() -> &'static Path {
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut args = args.into_iter().peekable();
     if args.next_if(|word| word == "leash").is_some() {
-        kv_cli::remark(format_args!(
+        kv_cmdline::remark(format_args!(
             "cannot start: {}",
             process::exec_with_parent(args)
         ));
@@ -92,7 +92,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Err(code) => return code,
     };
     let outcome = driver::block_on(async { local.run().await.map_err(Failure::error) });
-    kv_cli::end(Voice::Own, outcome)
+    kv_cmdline::end(Voice::Own, outcome)
 }
 
 impl Local {
@@ -118,7 +118,7 @@ impl Names {
             control::ask(dir, &Request(Some((action, name.clone())))).await?;
         }
         for name in &names {
-            kv_cli::say(format_args!(
+            kv_cmdline::say(format_args!(
                 "{name}: {}",
                 outcome(dir, name, action).await?
             ));

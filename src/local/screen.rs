@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use kv_cli::terminal;
-use kv_cli::terminal::Terminal;
+use kv_cmdline::terminal;
+use kv_cmdline::terminal::Terminal;
 use kv_runtime::task;
 use kv_runtime::task::Task;
 use tokio::io::AsyncWriteExt;

@@ -8,9 +8,9 @@ use futures_util::future::join_all;
 use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
-use kv_cli::table;
-use kv_cli::terminal::Terminal;
 use kv_client::{Client, Config};
+use kv_cmdline::table;
+use kv_cmdline::terminal::Terminal;
 use serde::Serialize;
 use tonic::Code;
 
@@ -45,7 +45,7 @@ impl Status {
             Form::Table => table::draw(&table(&reports), Terminal::output()),
             Form::Json => serde_json::to_string(&reports).map_err(|error| error.to_string())?,
         };
-        kv_cli::say(text);
+        kv_cmdline::say(text);
         Ok(())
     }
 }

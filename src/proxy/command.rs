@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use kv_base::text::go;
-use kv_cli::{Failure, driver, parse};
+use kv_cmdline::{Failure, driver, parse};
 
 /// Proxy between a cluster and many clients
 #[derive(Debug, Parser)]

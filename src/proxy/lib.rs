@@ -34,8 +34,8 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
-use kv_cli::terminal::Terminal;
-use kv_cli::{Failure, Voice};
+use kv_cmdline::terminal::Terminal;
+use kv_cmdline::{Failure, Voice};
 use kv_runtime::telemetry;
 
 use self::command::Program;
@@ -72,6 +72,6 @@ fn run(voice: Voice, program: Result<Program, Failure>) -> ExitCode {
         Ok(Program::Proxy(start)) => start::proxy(*start),
         Ok(Program::Gateway(gateway)) => start::gateway(gateway),
         Ok(Program::Nothing) => ExitCode::SUCCESS,
-        Err(failure) => kv_cli::end(voice, Err(failure)),
+        Err(failure) => kv_cmdline::end(voice, Err(failure)),
     }
 }

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_cli::{Failure, Voice};
 use kv_client::{Client, Config, Keepalive};
+use kv_cmdline::{Failure, Voice};
 use kv_net::dns::SrvRecord;
 use kv_net::{Bound, Dialer, Settings, Url, tls};
 use kv_runtime::signals::{ShutdownCause, Signals};
@@ -46,7 +46,7 @@ pub(crate) fn gateway(gateway: Gateway) -> ExitCode {
     match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
-            kv_cli::say(reason);
+            kv_cmdline::say(reason);
             ExitCode::FAILURE
         }
     }
@@ -79,7 +79,7 @@ pub(crate) fn proxy(start: Start) -> ExitCode {
 /// At a terminal, prints where the proxy listens and where it forwards to.
 pub(crate) fn greet(address: &str, endpoints: &[String]) {
     if telemetry::is_plain() {
-        kv_cli::remark(format_args!(
+        kv_cmdline::remark(format_args!(
             "The proxy is listening on {address}, and forwards to {}.\nPress Ctrl-C to stop.",
             endpoints.join(", ")
         ));
@@ -88,9 +88,9 @@ pub(crate) fn greet(address: &str, endpoints: &[String]) {
 
 fn refuse(reason: &str) -> ExitCode {
     if telemetry::is_plain() {
-        kv_cli::print_error(Voice::Own, &Failure::error(reason));
+        kv_cmdline::print_error(Voice::Own, &Failure::error(reason));
     } else {
-        kv_cli::remark(reason);
+        kv_cmdline::remark(reason);
     }
     ExitCode::FAILURE
 }

@@ -46,7 +46,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use kv_base::release::{ARCH, VERSION};
-use kv_cli::{Failure, Voice};
+use kv_cmdline::{Failure, Voice};
 use kv_net::rpc::body;
 use kv_runtime::threads::Threads;
 use kv_runtime::{task, telemetry, threads};
@@ -86,24 +86,24 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     let typed = match request {
         Ok(flags::Request::Run(typed)) => *typed,
         Ok(flags::Request::Version) => {
-            kv_cli::show(&version_text());
+            kv_cmdline::show(&version_text());
             return ExitCode::from(OK);
         }
         Ok(flags::Request::Help) if voice == Voice::Own => {
-            kv_cli::show(&flags::own_help());
+            kv_cmdline::show(&flags::own_help());
             return ExitCode::from(OK);
         }
         Ok(flags::Request::Help) => {
-            kv_cli::eprint(flags::USAGE);
-            kv_cli::show(&flags::help());
+            kv_cmdline::eprint(flags::USAGE);
+            kv_cmdline::show(&flags::help());
             return ExitCode::from(OK);
         }
         Err(Refusal::Syntax(message)) => {
             match voice {
-                Voice::Etcd => kv_cli::eprint(&format!("{message}\n{}", flags::USAGE)),
+                Voice::Etcd => kv_cmdline::eprint(&format!("{message}\n{}", flags::USAGE)),
                 Voice::Own => {
                     let advice = "Run `kv server --help` for a list of flags.\n".into();
-                    kv_cli::print_error(voice, &Failure::error(message).with_advice(advice));
+                    kv_cmdline::print_error(voice, &Failure::error(message).with_advice(advice));
                 }
             }
             return ExitCode::from(MISUSED);
@@ -118,7 +118,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Err(ConfigError::DataDir(fault)) => fail(voice, &fault.to_string()),
         Err(ConfigError::Flags(reason)) => refuse(&reason),
         Err(ConfigError::Level(reason)) => {
-            kv_cli::eprint(&format!("panic: {reason}\n"));
+            kv_cmdline::eprint(&format!("panic: {reason}\n"));
             ExitCode::from(MISUSED)
         }
         Err(ConfigError::Shadowed(name)) => {
@@ -162,7 +162,7 @@ fn refuse(reason: &str) -> ExitCode {
 
 /// Prints the reason for a failure at a terminal, and returns the exit code.
 fn print_error(reason: &str) -> ExitCode {
-    kv_cli::end(Voice::Own, Err(Failure::error(reason)))
+    kv_cmdline::end(Voice::Own, Err(Failure::error(reason)))
 }
 
 /// Runs a configured server. This thread becomes its main thread: see `runtime/threads.rs`.

@@ -10,7 +10,7 @@ use indicatif::ProgressBar;
 use kv_api::error::{Error, without_prefix};
 use kv_base::Fault;
 use kv_base::tables::{Batch, View};
-use kv_cli::{Exit, Failure};
+use kv_cmdline::{Exit, Failure};
 use kv_state::machine::snapshot::{Export, ReadError, Status};
 use kv_state::machine::{Machine, snapshot};
 use kv_state::mvcc::{HashKv, Store};
@@ -28,13 +28,13 @@ const RETRY: Duration = Duration::from_millis(100);
 /// Fails with Go's `stat` error if `path` does not exist.
 pub(crate) fn stat(path: &Path) -> Result<(), Failure> {
     fs::metadata(path).map(drop).map_err(|error| {
-        let why = kv_cli::reason(&error);
+        let why = kv_cmdline::reason(&error);
         Failure::error(format!("stat {}: {why}", path.display()))
     })
 }
 
 /// A database that is open for reading.
-pub(crate) enum Database {
+pub enum Database {
     Saved(Saved),
     Member(Member),
     Etcd(Box<EtcdFile>),
@@ -42,10 +42,10 @@ pub(crate) enum Database {
 
 impl Database {
     /// Opens the database at `path`. Waits up to `timeout` for a running member to stop; zero means no limit.
-    pub(crate) fn open(path: &Path, timeout: Duration) -> Result<Database, Failure> {
+    pub fn open(path: &Path, timeout: Duration) -> Result<Database, Failure> {
         let refused = |error: io::Error| {
             let path = path.display().to_string();
-            Failure::error(kv_cli::unreadable(&path, &error))
+            Failure::error(kv_cmdline::unreadable(&path, &error))
         };
         let real = path.canonicalize().map_err(refused)?;
         let dir = real.parent().filter(|_| real.ends_with("db"));
@@ -65,7 +65,7 @@ impl Database {
     }
 
     /// Verifies the SHA-256 digest at the end of the file.
-    pub(crate) fn check_digest(&self) -> Result<(), Failure> {
+    pub fn check_digest(&self) -> Result<(), Failure> {
         let saved = match self {
             Database::Saved(saved) => saved,
             Database::Etcd(file) => &file.saved,
@@ -93,7 +93,7 @@ impl Database {
     }
 
     /// Reads the whole database, and returns its hash, revision, key count and size.
-    pub(crate) fn status(&self, bar: &ProgressBar) -> Result<Status, Failure> {
+    pub fn status(&self, bar: &ProgressBar) -> Result<Status, Failure> {
         let read = self.read(bar, &mut |_| Ok(()));
         read.map_err(read_failure)
     }
@@ -113,7 +113,7 @@ impl Database {
     }
 
     /// Reads the whole database, passes its records to `keep`, and advances `bar` by the bytes that were read.
-    pub(crate) fn read<E: From<Fault> + From<io::Error>>(
+    pub fn read<E: From<Fault> + From<io::Error>>(
         &self,
         bar: &ProgressBar,
         keep: &mut dyn FnMut(Batch) -> Result<(), E>,
@@ -170,7 +170,7 @@ fn without_digest() -> Failure {
 }
 
 fn unreadable(error: io::Error) -> Failure {
-    Failure::error(format!("read snapshot: {}", kv_cli::reason(&error)))
+    Failure::error(format!("read snapshot: {}", kv_cmdline::reason(&error)))
 }
 
 /// Converts an error from reading a snapshot.
@@ -185,7 +185,7 @@ pub(crate) fn read_failure(error: ReadError) -> Failure {
 }
 
 /// The tables of a stopped member. The directory lock prevents the member from starting.
-pub(crate) struct Member {
+pub struct Member {
     pub(crate) tables: Tables,
     _lock: DirLock,
 }
@@ -224,7 +224,7 @@ impl Member {
         if wal::end(&RealDisk, &log).is_ok_and(is_whole) {
             return;
         }
-        kv_cli::remark(format_args!(
+        kv_cmdline::remark(format_args!(
             "Warning: the write-ahead log in {} may have changes that are not in this database yet. To include them, start \
              and stop the member once, with --force-new-cluster if the other members are lost.",
             log.display()

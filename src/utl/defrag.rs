@@ -5,7 +5,7 @@ use std::time::Instant;
 use clap::Args;
 use kv_base::Fault;
 use kv_base::text::{format_duration, human_size};
-use kv_cli::{Failure, progress};
+use kv_cmdline::{Failure, progress};
 use tracing::info;
 
 use super::Globals;
@@ -46,7 +46,7 @@ impl Defrag {
         let (before, after) = compacted.map_err(|fault| failed(fault.to_string()))?;
         if progress::is_shown(globals.voice) {
             let sizes = [before, after].map(human_size);
-            kv_cli::remark(format_args!(
+            kv_cmdline::remark(format_args!(
                 "Defragmented {dir}: {} before, {} now.",
                 sizes[0], sizes[1]
             ));

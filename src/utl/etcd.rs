@@ -5,14 +5,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use kv_base::Fault;
-use kv_cli::Failure;
+use kv_cmdline::Failure;
 use kv_etcd_files::database::{Contents, Database};
 use kv_etcd_files::{DATABASE, database, dirs, wal};
 
 use super::database::retry_while_in_use;
 use super::saved::Saved;
 
-pub(crate) struct EtcdFile {
+pub struct EtcdFile {
     /// The database file as raw bytes, to check its digest.
     pub(crate) saved: Saved,
     pub(crate) database: Database,
@@ -30,12 +30,12 @@ impl EtcdFile {
         let data_dir = path.ancestors().nth(3).filter(|_| path.ends_with(DATABASE));
         let own = data_dir.map(|dir| dirs::own_dirs(dir, None).0);
         if let Some(own) = own.filter(|own| Some(&**own) != data_dir) {
-            kv_cli::remark(format_args!(
+            kv_cmdline::remark(format_args!(
                 "Warning: this database is outdated, because kv has imported it. The current one is {}.",
                 own.join(DATABASE).display()
             ));
         } else if let Some(log) = log.as_deref().filter(has_log) {
-            kv_cli::remark(format_args!(
+            kv_cmdline::remark(format_args!(
                 "Warning: the write-ahead log in {} may have changes that are not in this database. To include them, \
                  start `kv server` on the data directory.",
                 log.display()

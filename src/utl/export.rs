@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use kv_api::etcdserverpb::AlarmType;
 use kv_base::text::{human_size, quote_for_shell};
-use kv_cli::{Failure, OWN, progress};
+use kv_cmdline::{Failure, OWN, progress};
 use kv_etcd_files::{dirs, export};
 use kv_raft::Stopped;
 use kv_state::machine::Machine;
@@ -66,7 +66,7 @@ impl Export {
         check_owner(&data_dir)?;
         let open = || Stopped::open(&data_dir, wal_dir.as_deref());
         let member = database::retry_while_in_use(globals.timeout, open)?;
-        kv_cli::say(format_args!(
+        kv_cmdline::say(format_args!(
             "Member {:x} of cluster {:x}: the log ends at term {}, index {}.",
             member.identity.member_id,
             member.identity.cluster_id,
@@ -110,7 +110,7 @@ impl Export {
         };
         let dirs = export.directories(cluster_id, target);
         bar.finish_and_clear();
-        kv_cli::show(&summary(&machine, &dirs.map_err(Failure::error)?));
+        kv_cmdline::show(&summary(&machine, &dirs.map_err(Failure::error)?));
         Ok(())
     }
 }

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use clap::Args;
 use kv_base::text::table::Grid;
-use kv_cli::parse::Line;
-use kv_cli::{Failure, Format, parse, progress};
+use kv_cmdline::parse::Line;
+use kv_cmdline::{Failure, Format, parse, progress};
 use kv_ctl::{JsonStyle, Page, Render};
 use kv_state::mvcc::HashKv;
 use serde_json::{Value, json};

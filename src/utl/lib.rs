@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use kv_base::text::go;
-use kv_cli::parse::Line;
-use kv_cli::terminal::Terminal;
-use kv_cli::{Exit, Failure, Format, Voice, about, driver, parse, progress, write};
+use kv_cmdline::parse::Line;
+use kv_cmdline::terminal::Terminal;
+use kv_cmdline::{Exit, Failure, Format, Voice, about, driver, parse, progress, write};
 use kv_ctl::{Render, RenderOptions, render};
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::{Level, tool};
@@ -106,9 +106,9 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     let in_use = matches!(&outcome, Err(failure) if failure.exit == Exit::InUse);
     if in_use && voice == Voice::Etcd {
         // etcdutl panics if the files are in use. Print its panic line before the reason.
-        kv_cli::remark("panic: failed to open database");
+        kv_cmdline::remark("panic: failed to open database");
     }
-    kv_cli::end(voice, outcome)
+    kv_cmdline::end(voice, outcome)
 }
 
 fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {

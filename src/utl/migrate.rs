@@ -4,7 +4,7 @@
 //! remain: the target version must be supported, and reachable from the current one.
 
 use clap::Args;
-use kv_cli::{Failure, Voice, about};
+use kv_cmdline::{Failure, Voice, about};
 use kv_state::cluster::Cluster;
 use tracing::info;
 

@@ -17,7 +17,7 @@ use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
 use kv_base::tables::{Batch, Result, Table};
 use kv_base::text::{go, quote_for_shell};
-use kv_cli::{Failure, OWN, progress};
+use kv_cmdline::{Failure, OWN, progress};
 use kv_state::lease::LeaseId;
 use kv_state::machine::Machine;
 use kv_state::mvcc::record::{self, Encoder, Record};
@@ -72,7 +72,7 @@ impl Salvage {
         let bar = progress::time(globals.voice, format!("reading {}", data_dir.display()));
         let report = salvage(&snap, &wal, &self.file);
         bar.finish_and_clear();
-        kv_cli::write(report.map_err(Failure::error)?.as_bytes())
+        kv_cmdline::write(report.map_err(Failure::error)?.as_bytes())
     }
 }
 

@@ -23,7 +23,7 @@ pub(crate) type Sha = [u8; DIGEST_BYTES as usize];
 const PIECE_BYTES: usize = 1 << 20;
 
 /// A snapshot file, opened read-only.
-pub(crate) struct Saved {
+pub struct Saved {
     path: PathBuf,
     file: File,
     /// Length of the stream in bytes, without the digest.
@@ -32,7 +32,7 @@ pub(crate) struct Saved {
 }
 
 impl Saved {
-    pub(crate) fn open(path: &Path) -> io::Result<Saved> {
+    pub fn open(path: &Path) -> io::Result<Saved> {
         let file = File::open(path)?;
         let mut length = file.metadata()?.len();
         let mut digest = None;
@@ -51,12 +51,12 @@ impl Saved {
     }
 
     /// Returns the digest at the end of the file. A database copied from a data directory has none.
-    pub(crate) fn digest(&self) -> Option<Sha> {
+    pub fn digest(&self) -> Option<Sha> {
         self.digest
     }
 
     /// Computes the digest of the stream.
-    pub(crate) fn compute_digest(&self) -> io::Result<Sha> {
+    pub fn compute_digest(&self) -> io::Result<Sha> {
         let (mut hash, mut stream) = (digest::Context::new(&digest::SHA256), self.stream());
         let mut piece = vec![0; PIECE_BYTES];
         loop {
@@ -135,7 +135,7 @@ impl Read for Stream<'_> {
 }
 
 /// Durably writes a snapshot file, as `kv snapshot save` would. For etcd, all compacted records must have been deleted.
-pub(crate) fn write_snapshot(
+pub fn write_snapshot(
     machine: &Machine,
     view: &dyn View,
     is_for_etcd: bool,
@@ -146,7 +146,7 @@ pub(crate) fn write_snapshot(
     let mut export = Export::begin(machine);
     if is_for_etcd {
         if export::has_v2_data(machine) {
-            kv_cli::remark(
+            kv_cmdline::remark(
                 "Warning: a snapshot in etcd's format lacks the keys and users of the v2 API.",
             );
         }

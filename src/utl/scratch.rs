@@ -11,19 +11,19 @@ use kv_storage::disk::{DirLock, Disk, RealDisk};
 const PREFIX: &str = ".kv-scratch-";
 
 /// A directory that is removed when this is dropped. If the process is killed, the next one removes it.
-pub(crate) struct Scratch {
+pub struct Scratch {
     path: PathBuf,
     _lock: DirLock,
 }
 
 impl Scratch {
     /// Creates a directory in `TMPDIR`.
-    pub(crate) fn new() -> Result<Scratch> {
+    pub fn new() -> Result<Scratch> {
         Scratch::inside(&std::env::temp_dir())
     }
 
     /// Creates a directory next to `file`, which must not exist. See [`Scratch::publish`].
-    pub(crate) fn beside(file: &Path) -> Result<Scratch> {
+    pub fn beside(file: &Path) -> Result<Scratch> {
         if file.symlink_metadata().is_ok() {
             let reason = format!(
                 "{} exists; remove it, or choose another name",
@@ -35,19 +35,19 @@ impl Scratch {
     }
 
     /// Durably renames a temporary file to `file`.
-    pub(crate) fn publish(temporary: &Path, file: &Path) -> Result<()> {
+    pub fn publish(temporary: &Path, file: &Path) -> Result<()> {
         RealDisk.rename(temporary, file)?;
         RealDisk.sync_dir(parent(file))
     }
 
-    pub(crate) fn inside(parent: &Path) -> Result<Scratch> {
+    pub fn inside(parent: &Path) -> Result<Scratch> {
         remove_abandoned(parent);
         let path = parent.join(format!("{PREFIX}{:016x}", fastrand::u64(..)));
         DirBuilder::new()
             .mode(0o700)
             .create(&path)
             .map_err(|error| {
-                let (parent, reason) = (parent.display(), kv_cli::reason(&error));
+                let (parent, reason) = (parent.display(), kv_cmdline::reason(&error));
                 Fault::WrongFiles(format!(
                     "cannot create temporary files in {parent}: {reason}; choose another directory"
                 ))
@@ -56,7 +56,7 @@ impl Scratch {
         Ok(Scratch { path, _lock: lock })
     }
 
-    pub(crate) fn join(&self, name: &str) -> PathBuf {
+    pub fn join(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
-use kv_cli::{Failure, Format, parse, progress};
+use kv_cmdline::{Failure, Format, parse, progress};
 use kv_ctl::{JsonStyle, Page, Render};
 use kv_net::Url;
 use kv_raft::{InitialCluster, InitialFlags};
@@ -213,7 +213,7 @@ impl Restore {
         log_step("restored snapshot");
         if progress::is_shown(globals.voice) {
             let data = data.display();
-            kv_cli::remark(format_args!(
+            kv_cmdline::remark(format_args!(
                 "Restored. Start `kv server` with the member's usual flags, and:  --data-dir={data}"
             ));
         }

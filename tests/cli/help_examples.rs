@@ -5,12 +5,12 @@ use std::process::{Command, Stdio};
 
 use clap::CommandFactory;
 use clap::error::ErrorKind::{InvalidValue, ValueValidation};
-use kv_cli::{definition, parse};
+use kv_cmdline::{definition, parse};
 
 use crate::harness::shell::{run, text, without_colours};
 use crate::harness::{TempDir, binary};
 
-const EXAMPLES: &str = include_str!("../../src/cli/examples.txt");
+const EXAMPLES: &str = include_str!("../../src/cmdline/examples.txt");
 
 /// The examples that run until they are stopped, each with a command that succeeds once the example works.
 #[rustfmt::skip]
@@ -150,7 +150,7 @@ fn every_help_has_a_tested_example_and_fits_80_columns() {
         let runs_it = |line: &&str| line.replace("kv ctl", "kv").contains(&short);
         assert!(
             examples.iter().any(runs_it),
-            "add an example of `{command}` to src/cli/examples.txt"
+            "add an example of `{command}` to src/cmdline/examples.txt"
         );
         for line in examples {
             assert!(
@@ -191,7 +191,7 @@ fn pass_defaults(path: &[&clap::Command]) -> usize {
 #[test]
 fn each_flag_accepts_its_default() {
     let programs = [
-        kv_ctl::program(kv_cli::Voice::Own),
+        kv_ctl::program(kv_cmdline::Voice::Own),
         kv_proxy::command(),
         kv_server::discovery::serve::command(),
         kv_adopt::command(),

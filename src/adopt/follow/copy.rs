@@ -11,7 +11,7 @@ use kv_api::kvpb::{FollowRecord, FollowUsers};
 use kv_api::mvccpb::KeyValue;
 use kv_base::Fault;
 use kv_base::tables::{Batch, Memory, Table, Write};
-use kv_cli::{Voice, progress};
+use kv_cmdline::{Voice, progress};
 use kv_runtime::blocking::blocking;
 use kv_runtime::task;
 use kv_state::auth::Auth;
@@ -70,7 +70,7 @@ impl Snapshot {
         save(source, &path).await?;
         let reader = blocking(move || {
             let read = || {
-                let text = |failure: kv_cli::Failure| failure.message.unwrap_or_default();
+                let text = |failure: kv_cmdline::Failure| failure.message.unwrap_or_default();
                 let database = Database::open(&path, Duration::ZERO).map_err(text)?;
                 database.check_digest().map_err(text)?;
                 let read = database.read::<Interrupted>(&ProgressBar::hidden(), &mut |batch| {
@@ -100,7 +100,7 @@ impl Snapshot {
             tables.commit(&batch);
         }
         if has_v2 {
-            kv_cli::remark("Warning: the source has data of the v2 API, which is not copied.");
+            kv_cmdline::remark("Warning: the source has data of the v2 API, which is not copied.");
         }
         Ok(Head {
             users: Auth::restore(&tables, Duration::ZERO)
@@ -139,9 +139,9 @@ impl Drop for Snapshot {
 }
 
 /// Saves a snapshot of `source` as a temporary file that only its owner can read.
-pub(crate) async fn save(source: &Side, path: &Path) -> Result<()> {
+pub async fn save(source: &Side, path: &Path) -> Result<()> {
     let unwritable = |error| {
-        let (path, reason) = (path.display(), kv_cli::reason(&error));
+        let (path, reason) = (path.display(), kv_cmdline::reason(&error));
         Stop::Fatal(format!(
             "cannot save the snapshot as {path}: {reason}; set TMPDIR to a directory with space for the database"
         ))

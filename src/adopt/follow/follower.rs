@@ -17,8 +17,8 @@ use kv_api::kvpb::{
     FollowChanges, FollowLeases, FollowRecord, FollowRequest, FollowUsers, LeaseRecord,
 };
 use kv_api::mvccpb::KeyValue;
-use kv_cli::{Voice, progress};
 use kv_client::{Keys, Watcher};
+use kv_cmdline::{Voice, progress};
 use kv_state::machine::follow::PROVISIONAL_TTL;
 use prost::Message;
 use tokio::time::Instant;
@@ -491,7 +491,7 @@ impl Follower {
         if self.is_kv {
             self.copy_users().await?;
         } else if self.auth.is_some() || auth != Some((false, 1)) {
-            kv_cli::remark(format_args!(
+            kv_cmdline::remark(format_args!(
                 "Warning: users and roles are not copied to etcd. If they have changed since the cut-over, make the same \
                  changes on {}.",
                 self.target
@@ -551,7 +551,7 @@ async fn compare_periodically(
                 COMPARE_PAUSE
             }
             Err(Stop::Retry(reason)) => {
-                kv_cli::remark(format_args!(
+                kv_cmdline::remark(format_args!(
                     "cannot compare revision {at}: {reason}; retrying"
                 ));
                 POLL_PAUSE

@@ -5,10 +5,10 @@
 //! error is the same as a start after a crash. `docs/internals/tools.md` has the design.
 
 mod compare;
-pub(crate) mod copy;
+pub mod copy;
 mod follower;
 mod replay;
-pub(crate) mod side;
+pub mod side;
 
 use std::cell::Cell;
 use std::os::linux::net::SocketAddrExt;
@@ -19,8 +19,8 @@ use clap::Args;
 use futures_util::future::OptionFuture;
 use kv_api::fence::{Fence, Stage};
 use kv_api::kvpb::follow_request::Step;
-use kv_cli::{Exit, Failure};
 use kv_client::Config;
+use kv_cmdline::{Exit, Failure};
 use kv_ctl::Context;
 use kv_net::{Dialer, tls};
 use kv_runtime::signals::Signals;
@@ -178,7 +178,7 @@ impl Migration {
             match self.attempt(cut_over).await {
                 Err(Stop::Retry(reason)) if self.has_started => {
                     if reason != reported {
-                        kv_cli::remark(format_args!("{reason}; retrying"));
+                        kv_cmdline::remark(format_args!("{reason}; retrying"));
                     }
                     reported = reason;
                 }
@@ -321,7 +321,7 @@ impl Migration {
                 source.clear(fence).await?;
                 source.fences().await
             };
-            kv_cli::remark(match cleared.await {
+            kv_cmdline::remark(match cleared.await {
                 Ok(left) if left.is_empty() => "The source accepts writes again.".into(),
                 Ok(_) => "Another cut-over has blocked the source.".into(),
                 Err(reason) => format!(
@@ -341,7 +341,7 @@ impl Migration {
                 target.raise(fence).await?;
                 Ok::<_, Stop>("The copy rejects writes again.")
             };
-            kv_cli::remark(match raised.await {
+            kv_cmdline::remark(match raised.await {
                 Ok(text) => text.into(),
                 Err(reason) => format!(
                     "The copy may still accept writes: {reason}. Keep clients away from it."
@@ -376,10 +376,10 @@ async fn check_source(source: &Side) -> Result<Vec<Fence>> {
     Ok(retired)
 }
 
-/// Prints a line of progress. Unlike [`kv_cli::say`], it does not exit on a write error, because the command may still
+/// Prints a line of progress. Unlike [`kv_cmdline::say`], it does not exit on a write error, because the command may still
 /// have to block or unblock a cluster.
 fn say(text: impl std::fmt::Display) {
-    kv_cli::write(format!("{text}\n").as_bytes()).ok();
+    kv_cmdline::write(format!("{text}\n").as_bytes()).ok();
 }
 
 /// Returns true if SIGHUP is ignored, as under `nohup`. Installing a handler would then undo that.
@@ -400,7 +400,7 @@ fn lock(source: &Side) -> Result<UnixListener> {
             std::io::ErrorKind::AddrInUse => format!(
                 "another process on this machine follows {source}; to cut over, send it the signal USR1, or stop it first"
             ),
-            _ => format!("cannot create a socket as a lock: {}", kv_cli::reason(&error)),
+            _ => format!("cannot create a socket as a lock: {}", kv_cmdline::reason(&error)),
         })
     })
 }

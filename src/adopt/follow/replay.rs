@@ -193,7 +193,7 @@ impl Renewer {
         let number = *self.requested.borrow();
         let mut renewed = pin!(self.renewed.wait_for(|renewal| *renewal >= number));
         if timeout(EXPIRED_AFTER, &mut renewed).await.is_err() {
-            kv_cli::remark(format_args!(
+            kv_cmdline::remark(format_args!(
                 "Cannot renew the leases of {target}: some have probably expired since the cut-over. Restart its leader, \
                  or run `kv ctl move-leader` there: a new leader resets all leases. Waiting."
             ));

@@ -1,4 +1,4 @@
-//! Tables in the format of `etcdctl -w table`. `cli/table.rs` draws the same data for `kv`.
+//! Tables in the format of `etcdctl -w table`. `cmdline/table.rs` draws the same data for `kv`.
 
 use std::fmt::Display;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use kv_base::text::{format_duration, go};
-use kv_cli::Failure;
+use kv_cmdline::Failure;
 use serde_json::{Value, json};
 
 use super::Part;
@@ -134,7 +134,8 @@ pub(crate) fn save_for_perfdash(part: &Part) -> Result<String, Failure> {
     let dir = dir.unwrap_or_else(|| "_artifacts".into());
     let now = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ");
     let path = Path::new(&dir).join(format!("EtcdAPI_benchmark_{}_{now}.json", part.name));
-    let refused = |error| Failure::error(kv_cli::unreadable(&path.display().to_string(), &error));
+    let refused =
+        |error| Failure::error(kv_cmdline::unreadable(&path.display().to_string(), &error));
     fs::create_dir_all(&dir).map_err(refused)?;
     fs::write(&path, page).map_err(refused)?;
     Ok(format!(

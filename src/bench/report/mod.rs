@@ -10,8 +10,8 @@ pub(crate) mod etcd;
 pub(crate) mod json;
 pub(crate) mod terminal;
 
-use kv_cli::terminal::Terminal;
-use kv_cli::{Failure, Voice};
+use kv_cmdline::terminal::Terminal;
+use kv_cmdline::{Failure, Voice};
 
 use super::cost::Member;
 use super::flags::{Form, Global};
@@ -86,7 +86,7 @@ impl Outcome {
     pub(crate) fn print(&self, global: &Global) -> Result<(), Failure> {
         if global.report_perfdash {
             for part in &self.parts {
-                kv_cli::say(etcd::save_for_perfdash(part)?);
+                kv_cmdline::say(etcd::save_for_perfdash(part)?);
             }
         }
         if global.write_out == Form::Json {
@@ -94,15 +94,15 @@ impl Outcome {
                 .parts
                 .iter()
                 .map(|part| json::line(part, &self.members));
-            lines.for_each(kv_cli::say);
+            lines.for_each(kv_cmdline::say);
         } else if self.is_ours || (global.voice == Voice::Own && Terminal::output().is_some()) {
-            kv_cli::show(&format!("{}{}", terminal::text(self), self.remarks));
+            kv_cmdline::show(&format!("{}{}", terminal::text(self), self.remarks));
         } else {
             for part in &self.parts {
                 let report = etcd::text(&part.report, global.precise, global.sample);
-                kv_cli::show(&format!("{}{report}{}", part.before, part.after));
+                kv_cmdline::show(&format!("{}{report}{}", part.before, part.after));
             }
-            kv_cli::show(&self.remarks);
+            kv_cmdline::show(&self.remarks);
         }
         Ok(())
     }

@@ -5,8 +5,8 @@ use std::fmt::Write;
 use hdrhistogram::Histogram;
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
-use kv_cli::table;
-use kv_cli::terminal::Terminal;
+use kv_cmdline::table;
+use kv_cmdline::terminal::Terminal;
 
 use super::{Outcome, Part};
 use crate::cost::Member;

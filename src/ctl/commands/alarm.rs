@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
-use kv_cli::{Failure, Format};
+use kv_cmdline::{Failure, Format};
 use prost::Message;
 use serde_json::Value;
 

@@ -6,7 +6,7 @@ use kv_api::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthStatusRequest,
     AuthUserGrantRoleRequest,
 };
-use kv_cli::Failure;
+use kv_cmdline::Failure;
 
 use crate::context::Context;
 use crate::done::Summary;

@@ -11,8 +11,8 @@ use kv_api::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
 use kv_base::text::go;
-use kv_cli::{Exit, Failure, Voice, progress};
 use kv_client::{Client, Endpoint, prefix_end};
+use kv_cmdline::{Exit, Failure, Voice, progress};
 use kv_runtime::task;
 use parking_lot::Mutex;
 

@@ -8,8 +8,8 @@ use indicatif::ProgressBar;
 use kv_api::etcdserverpb::{CompactionRequest, StatusResponse};
 use kv_api::kvpb::RevisionAtRequest;
 use kv_base::text::go;
-use kv_cli::{Failure, Voice, progress};
 use kv_client::Client;
+use kv_cmdline::{Failure, Voice, progress};
 
 use crate::arguments::text;
 use crate::context::Context;
@@ -52,12 +52,12 @@ impl Compaction {
             && left.keep_history_ms > 0
             && left.oldest_revision < revision
         {
-            kv_cli::remark(format_args!(
+            kv_cmdline::remark(format_args!(
                 "--keep-history has postponed the compaction: the history still begins at revision {}.",
                 left.oldest_revision
             ));
         } else if is_shown && !self.physical {
-            kv_cli::remark(
+            kv_cmdline::remark(
                 "The old versions are deleted in the background; --physical waits for that.",
             );
         }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use kv_cli::Failure;
 use kv_client::Client;
+use kv_cmdline::Failure;
 use kv_net::{Bound, Url};
 use tokio_util::sync::CancellationToken;
 
@@ -54,7 +54,7 @@ impl Console {
             "It is read-only; --write allows changes."
         };
         let endpoints = config.endpoints.join(", ");
-        kv_cli::remark(format_args!(
+        kv_cmdline::remark(format_args!(
             "Open this URL for the console of {endpoints}. {mode} Press Ctrl-C to stop."
         ));
         let console = Arc::new(kv_console::Console::new(token, config, client, self.write));

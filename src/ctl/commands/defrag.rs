@@ -3,8 +3,8 @@
 use clap::Args;
 use kv_api::etcdserverpb::DefragmentRequest;
 use kv_base::text::format_duration;
-use kv_cli::Failure;
 use kv_client::Client;
+use kv_cmdline::Failure;
 
 use crate::commands::endpoint::endpoints;
 use crate::context::Context;
@@ -41,7 +41,7 @@ impl Defrag {
                     if let Some(before) = outcome.before
                         && let Some(after) = long_call::status(&client).await
                     {
-                        kv_cli::remark(format_args!(
+                        kv_cmdline::remark(format_args!(
                             "  {} on disk before, {} now, processed at {}",
                             long_call::size(before.db_size),
                             long_call::size(after.db_size),
@@ -50,7 +50,7 @@ impl Defrag {
                     }
                 }
                 Err(error) => {
-                    kv_cli::remark(format_args!(
+                    kv_cmdline::remark(format_args!(
                         "Failed to defragment etcd member[{endpoint}]. took {took}. ({error})"
                     ));
                     failed = true;

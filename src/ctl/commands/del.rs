@@ -7,8 +7,8 @@ use std::time::Duration;
 use clap::Args;
 use kv_api::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, RangeRequest};
 use kv_base::text::go;
-use kv_cli::{Failure, OWN, progress};
 use kv_client::history::Keys;
+use kv_cmdline::{Failure, OWN, progress};
 use prost::Message;
 use serde_json::Value;
 
@@ -89,7 +89,7 @@ impl Del {
         let unannounced = self.range_end.is_some() && !self.range;
         let (key, range_end) = key_range(self.key, self.range_end, self.prefix, self.from_key)?;
         if unannounced {
-            kv_cli::remark(format_args!(
+            kv_cmdline::remark(format_args!(
                 "Warning: Keys between {} and {} will be deleted. Please interrupt the command \
                  within next 2 seconds to cancel. You can provide `--range` flag to avoid the delay.",
                 go::quote(&key),

@@ -1,8 +1,8 @@
 //! `doctor`: finds problems of a cluster, with evidence and a fix for each.
 
 use clap::Args;
-use kv_cli::terminal::{Colour, Terminal};
-use kv_cli::{Failure, Format, progress, terminal};
+use kv_cmdline::terminal::{Colour, Terminal};
+use kv_cmdline::{Failure, Format, progress, terminal};
 use kv_doctor::{Cluster, Finding, Level};
 use serde_json::Value;
 

@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use clap::{Args, Subcommand};
 use kv_api::etcdserverpb::DowngradeRequest;
 use kv_api::etcdserverpb::downgrade_request::DowngradeAction;
-use kv_cli::Failure;
+use kv_cmdline::Failure;
 
 use crate::context::Context;
 use crate::done::Summary;

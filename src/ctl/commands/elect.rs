@@ -5,8 +5,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use clap::Args;
-use kv_cli::Failure;
 use kv_client::{Observer, Session};
+use kv_cmdline::Failure;
 
 use crate::commands::lock::StopSignals;
 use crate::context::Context;

@@ -10,8 +10,8 @@ use kv_api::etcdserverpb::{
 };
 use kv_base::text::table::Grid;
 use kv_base::text::{format_duration, go};
-use kv_cli::{Failure, Format, progress};
 use kv_client::Client;
+use kv_cmdline::{Failure, Format, progress};
 use kv_runtime::task;
 use serde_json::{Value, json};
 
@@ -108,7 +108,7 @@ async fn health(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
     // Print the errors separately, because the simple format and the table for a terminal omit them.
     if context.format()? == Format::Simple || context.render_options()?.terminal.is_some() {
         for report in reports.0.iter().filter(|report| !report.error.is_empty()) {
-            kv_cli::remark(format_args!(
+            kv_cmdline::remark(format_args!(
                 "{} is unhealthy: failed to commit proposal: {}",
                 report.endpoint, report.error
             ));
@@ -157,7 +157,7 @@ async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
         match client.maintenance().status(StatusRequest {}).await {
             Ok(response) => status.answers.push((endpoint.clone(), response)),
             Err(error) => {
-                kv_cli::remark(format_args!(
+                kv_cmdline::remark(format_args!(
                     "Failed to get the status of endpoint {endpoint} ({error})"
                 ));
                 status.silent.push(endpoint);
@@ -199,7 +199,7 @@ async fn hash_kv(
         match series.run(&endpoint, context, call).await?.result {
             Ok(response) => rows.push((endpoint, response)),
             Err(error) => {
-                kv_cli::remark(format_args!(
+                kv_cmdline::remark(format_args!(
                     "Failed to get the hash of endpoint {endpoint} ({error})"
                 ));
                 last = Some(error);

@@ -5,8 +5,8 @@ use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use kv_api::etcdserverpb::{RangeRequest, RangeResponse};
-use kv_cli::{Failure, Format};
 use kv_client::history;
+use kv_cmdline::{Failure, Format};
 use serde_json::Value;
 
 use crate::context::Context;

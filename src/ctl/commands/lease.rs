@@ -10,7 +10,7 @@ use kv_api::etcdserverpb::{
     ResponseHeader,
 };
 use kv_base::text::go;
-use kv_cli::{Exit, Failure, Format, Voice};
+use kv_cmdline::{Exit, Failure, Format, Voice};
 use prost::Message;
 use serde_json::{Map, Value, json};
 

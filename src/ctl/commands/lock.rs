@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::Args;
 use kv_api::etcdserverpb::RangeResponse;
-use kv_cli::{Exit, Failure, Voice, progress};
 use kv_client::{Error, QueueEntry, Session};
+use kv_cmdline::{Exit, Failure, Voice, progress};
 use rustix::process;
 use rustix::process::Pid;
 use tokio::process::Child;

@@ -9,9 +9,9 @@ use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use kv_api::mvccpb::Event;
 use kv_api::mvccpb::event::EventType;
-use kv_cli::{Exit, Failure, Voice, progress};
 use kv_client::history::Keys;
 use kv_client::{Client, Kv};
+use kv_cmdline::{Exit, Failure, Voice, progress};
 use kv_net::{Dialer, tls};
 
 use crate::arguments::text;
@@ -141,7 +141,7 @@ impl MakeMirror {
 async fn report(copied: &AtomicU64) -> Result<(), Failure> {
     loop {
         tokio::time::sleep(REPORT_EVERY).await;
-        kv_cli::write(format!("{}\n", copied.load(Ordering::Relaxed)).as_bytes())?;
+        kv_cmdline::write(format!("{}\n", copied.load(Ordering::Relaxed)).as_bytes())?;
     }
 }
 
@@ -164,7 +164,7 @@ impl Mirror {
         };
         if progress::is_shown(self.voice) {
             let copied = self.copied.load(Ordering::Relaxed);
-            kv_cli::remark(format_args!(
+            kv_cmdline::remark(format_args!(
                 "Copied {copied} keys at revision {revision}. Copying new changes until you press Ctrl-C."
             ));
         }

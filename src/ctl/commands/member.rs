@@ -9,7 +9,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_base::text::go;
 use kv_base::text::table::Grid;
-use kv_cli::{Failure, Format, Voice};
+use kv_cmdline::{Failure, Format, Voice};
 use kv_net::Url;
 use prost::Message;
 use serde_json::Value;

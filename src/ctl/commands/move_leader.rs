@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::Args;
 use kv_api::etcdserverpb::{MoveLeaderRequest, StatusRequest};
-use kv_cli::{Failure, Voice};
+use kv_cmdline::{Failure, Voice};
 use kv_doctor::Cluster;
 
 use crate::commands::member::member_id;

@@ -1,7 +1,7 @@
 //! `options`: lists the global flags.
 
 use clap::Args;
-use kv_cli::{Failure, help};
+use kv_cmdline::{Failure, help};
 
 use crate::context::Context;
 

@@ -8,8 +8,8 @@ use clap::Args;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{LeaseGrantRequest, PutRequest, PutResponse};
 use kv_base::text::{go, human_size, parse_duration};
-use kv_cli::definition::EXPECTED;
-use kv_cli::{Failure, OWN, progress};
+use kv_cmdline::definition::EXPECTED;
+use kv_cmdline::{Failure, OWN, progress};
 use prost::Message;
 use serde_json::Value;
 
@@ -74,7 +74,7 @@ impl Put {
         }
         let reads_value = self.key.is_some() && self.value.is_none() && !self.ignore_value;
         if reads_value && progress::is_shown(context.voice) && context.is_interactive() {
-            kv_cli::remark("Type the value, and end it with Ctrl-D.");
+            kv_cmdline::remark("Type the value, and end it with Ctrl-D.");
         }
         let mut request = self.into_request(&mut context.input())?;
         let client = context.client().await?;

@@ -12,8 +12,8 @@ use kv_api::etcdserverpb::{
     AuthRoleRevokePermissionRequest,
 };
 use kv_base::text::go;
-use kv_cli::Failure;
 use kv_client::prefix_end;
+use kv_cmdline::Failure;
 use prost::Message;
 use serde_json::Value;
 

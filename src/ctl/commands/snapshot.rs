@@ -14,8 +14,8 @@ use indicatif::ProgressBar;
 use kv_api::etcdserverpb::SnapshotResponse;
 use kv_api::snapshot::{DIGEST_BYTES, has_digest};
 use kv_base::text::{format_duration, human_size};
-use kv_cli::{Exit, Failure, OWN, Voice, progress};
 use kv_client::Responses;
+use kv_cmdline::{Exit, Failure, OWN, Voice, progress};
 use kv_runtime::telemetry::{Level, tool};
 use rustix::fs::{Advice, fadvise};
 
@@ -165,7 +165,7 @@ impl Part {
         let path = PathBuf::from(path);
         let shown = path.display().to_string();
         let file = open_exclusive(&path).map_err(|error| {
-            let why = kv_cli::unreadable(&shown, &error);
+            let why = kv_cmdline::unreadable(&shown, &error);
             interrupted(format!("could not open {shown} ({why})"))
         })?;
         Ok(Part {
@@ -236,7 +236,7 @@ impl Part {
         self.file.sync_all().map_err(refused)?;
         fs::rename(&self.path, target).map_err(|error| {
             let (part, target) = (self.path.display(), target.display());
-            let why = kv_cli::reason(&error);
+            let why = kv_cmdline::reason(&error);
             interrupted(format!("could not rename {part} to {target} ({why})"))
         })?;
         self.finished = true;
@@ -291,7 +291,7 @@ fn call_failed(error: kv_client::Error) -> Failure {
 }
 
 fn refused(error: io::Error) -> Failure {
-    interrupted(kv_cli::reason(&error))
+    interrupted(kv_cmdline::reason(&error))
 }
 
 fn interrupted(message: impl std::fmt::Display) -> Failure {

@@ -13,8 +13,8 @@ use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::response_op::Response;
 use kv_api::etcdserverpb::{Compare, RequestOp, ResponseOp, TxnRequest, TxnResponse};
 use kv_base::text::go;
-use kv_cli::{Failure, Voice, help, parse, write};
 use kv_client::history::Keys;
+use kv_cmdline::{Failure, Voice, help, parse, write};
 use prost::Message;
 use serde_json::{Value, json};
 
@@ -235,7 +235,7 @@ async fn operation(line: &[u8], voice: Voice) -> Result<RequestOp, Failure> {
     let root = Line::command();
     let (mut parsed, rest) = parse::find_command(&root, &args).map_err(|_| invalid())?;
     if parse::read_flags(&mut parsed, rest).is_err() {
-        kv_cli::eprint(&format!("{}\n", help::usage(&parsed.path)));
+        kv_cmdline::eprint(&format!("{}\n", help::usage(&parsed.path)));
         return Err(invalid());
     }
     if parsed.shows_help() {

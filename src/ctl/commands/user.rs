@@ -5,7 +5,7 @@ use std::io::BufRead;
 use clap::{Args, Subcommand};
 use kv_api::authpb::UserAddOptions;
 use kv_api::etcdserverpb::*;
-use kv_cli::Failure;
+use kv_cmdline::Failure;
 
 use crate::arguments::text;
 use crate::commands::role::Granted;

@@ -1,8 +1,8 @@
 //! `version`: prints the versions of the program and of its API.
 
 use clap::Args;
-use kv_cli::about::{API_VERSION, VERSION};
-use kv_cli::{Failure, Voice};
+use kv_cmdline::about::{API_VERSION, VERSION};
+use kv_cmdline::{Failure, Voice};
 
 use crate::context::Context;
 

@@ -15,8 +15,8 @@ use std::sync::atomic::AtomicBool;
 
 use clap::Args;
 use complete::Completer;
-use kv_cli::parse::Line;
-use kv_cli::{Failure, parse};
+use kv_cmdline::parse::Line;
+use kv_cmdline::{Failure, parse};
 use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
 use rustyline::{CompletionType, Editor};
@@ -72,7 +72,7 @@ impl Shell {
             // Ignore errors: the history file may not exist yet.
             let _ = editor.load_history(file);
         }
-        kv_cli::say(
+        kv_cmdline::say(
             "Type commands such as get, put or watch; `help` lists more.\n\
              TAB completes commands and keys. `exit` or Ctrl-D quits.",
         );
@@ -85,7 +85,7 @@ impl Shell {
                 Err(error) => return Err(Failure::error(error)),
             };
             if let Err(failure) = commands.run(&line) {
-                kv_cli::print_error(context.voice, &failure);
+                kv_cmdline::print_error(context.voice, &failure);
             }
         }
         if let Some(file) = file {
@@ -155,11 +155,11 @@ impl Commands {
         match &words[..] {
             [] => return Ok(true),
             [word] if word == "help" => {
-                kv_cli::say(HELP);
+                kv_cmdline::say(HELP);
                 return Ok(true);
             }
             [word, ..] if word == "cd" => {
-                kv_cli::remark(
+                kv_cmdline::remark(
                     "There is no current folder. To list the keys below a prefix:  ls PREFIX",
                 );
                 return Ok(false);

@@ -1,7 +1,7 @@
 //! The v2 commands `user`, `role` and `auth`.
 
 use http::Method;
-use kv_cli::{Failure, say};
+use kv_cmdline::{Failure, say};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

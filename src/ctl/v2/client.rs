@@ -9,8 +9,8 @@ use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full};
 use kv_base::text::go;
-use kv_cli::{Exit, Failure};
 use kv_client::discover;
+use kv_cmdline::{Exit, Failure};
 use kv_net::{Address, Dialer, Scheme, Target, tls};
 use serde::{Deserialize, Serialize};
 
@@ -159,9 +159,9 @@ impl Client {
         let urls = members.into_iter().flat_map(|member| member.client_urls);
         let urls: Vec<String> = urls.collect();
         if urls.is_empty() {
-            kv_cli::remark("etcd cluster has no published client endpoints.");
+            kv_cmdline::remark("etcd cluster has no published client endpoints.");
             let given = client.endpoints.join(",");
-            kv_cli::remark(format_args!(
+            kv_cmdline::remark(format_args!(
                 "Try '--no-sync' if you want to access non-published client endpoints({given})."
             ));
             let error = Error::Refused("client: no endpoints available".into());
@@ -215,7 +215,7 @@ impl Client {
                 } else {
                     format!(" -d {:?}", ask.body)
                 };
-                kv_cli::remark(format_args!(
+                kv_cmdline::remark(format_args!(
                     "Curl command: curl -X {} {url}{}{body}",
                     ask.method, ask.path
                 ));

@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use http::Method;
-use kv_cli::Failure;
+use kv_cmdline::Failure;
 use serde::{Deserialize, Serialize};
 
 use super::client::{Client, Error, HttpRequest, Reply, escape};
@@ -77,11 +77,11 @@ impl Answer {
                 )
             }
             other => {
-                kv_cli::remark(format_args!("Unsupported output format: {other}"));
+                kv_cmdline::remark(format_args!("Unsupported output format: {other}"));
                 return Ok(());
             }
         };
-        kv_cli::write(text.as_bytes())
+        kv_cmdline::write(text.as_bytes())
     }
 }
 
@@ -171,7 +171,7 @@ async fn list(line: &Line, client: &Client) -> Result<(), Failure> {
         out = format!("{}\n", answer.node.key);
     }
     add_names(&mut out, &answer.node, line.is_on("p"));
-    kv_cli::write(out.as_bytes())
+    kv_cmdline::write(out.as_bytes())
 }
 
 fn add_names(out: &mut String, node: &Node, slash: bool) {

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use kv_cli::GoFlag;
+use kv_cmdline::GoFlag;
 
 /// A flag definition. Values are stored under the first of its names.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use http::Method;
-use kv_cli::{Exit, Failure, say};
+use kv_cmdline::{Exit, Failure, say};
 use serde_json::{Value, json};
 
 use super::client::{Client, Error, HttpRequest, Member};
@@ -78,7 +78,7 @@ async fn remove(client: &Client, id: &str) -> Result<(), Failure> {
     let members = client.members().await.map_err(Error::report)?;
     if !members.iter().any(|member| member.id == id) {
         if let Some(member) = members.iter().find(|member| member.name == id) {
-            kv_cli::remark(format_args!(
+            kv_cmdline::remark(format_args!(
                 "Found a member named {id}; if this is correct, please use its ID, eg:\n\tetcdctl member remove {}",
                 member.id
             ));
@@ -106,7 +106,7 @@ async fn health(line: &Line) -> Result<(), Failure> {
     let members = match client.members().await {
         Ok(members) => members,
         Err(error) => {
-            kv_cli::write(b"cluster may be unhealthy: failed to list members\n")?;
+            kv_cmdline::write(b"cluster may be unhealthy: failed to list members\n")?;
             return Err(error.end(SERVER_ERROR));
         }
     };

@@ -19,7 +19,7 @@ mod watch;
 use std::ffi::OsString;
 use std::fmt::Display;
 
-use kv_cli::{Exit, Failure, about, driver};
+use kv_cmdline::{Exit, Failure, about, driver};
 
 use self::line::{Action, Line};
 
@@ -63,7 +63,7 @@ pub(crate) fn advice(args: &[OsString]) -> Option<String> {
 
 /// Prints `text` on standard error without the `Error:` prefix, and returns a failure.
 fn say(exit: Exit, text: &dyn Display) -> Failure {
-    kv_cli::remark(text);
+    kv_cmdline::remark(text);
     Failure::reported(exit)
 }
 
@@ -82,10 +82,10 @@ pub(crate) fn run(args: &[OsString]) -> Result<(), Failure> {
     let words = args.iter().skip(1).map(|word| word.to_string_lossy());
     let line = match line::parse(words.map(|word| word.into_owned()).collect()) {
         Ok(Action::Run(line)) => line,
-        Ok(Action::Help(text)) => return kv_cli::write(text.as_bytes()),
+        Ok(Action::Help(text)) => return kv_cmdline::write(text.as_bytes()),
         Ok(Action::Version) => {
             let text = format!("etcdctl version: {}\nAPI version: 2\n", about::VERSION);
-            return kv_cli::write(text.as_bytes());
+            return kv_cmdline::write(text.as_bytes());
         }
         Err(line::ParseError::Flag(text)) => return Err(fail(text)),
         Err(line::ParseError::Command(name)) => {

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use kv_cli::Failure;
+use kv_cmdline::Failure;
 use tokio::process::Command;
 
 use super::client::{Client, HttpRequest};
@@ -77,7 +77,7 @@ async fn watch(line: &Line, client: &Client) -> Result<(), Failure> {
         }
         if line.is_on("recursive") {
             let text = format!("[{}] {}\n", change.action, change.node.key);
-            kv_cli::write(text.as_bytes())?;
+            kv_cmdline::write(text.as_bytes())?;
         }
         change.print(keys::format(line))?;
         if !line.is_on("forever") {
@@ -95,7 +95,7 @@ async fn execute(line: &Line, client: &Client) -> Result<(), Failure> {
     loop {
         let change = changes.next().await?;
         if change.node.dir {
-            kv_cli::remark(format_args!("Ignored dir {} change", change.node.key));
+            kv_cmdline::remark(format_args!("Ignored dir {} change", change.node.key));
             continue;
         }
         let mut command = Command::new(&program);
@@ -110,6 +110,7 @@ async fn execute(line: &Line, client: &Client) -> Result<(), Failure> {
             );
         // Wait for each command, so that its output and effects follow the order of the changes.
         let ended = command.status().await;
-        ended.map_err(|error| fail(format!("exec: {program:?}: {}", kv_cli::reason(&error))))?;
+        ended
+            .map_err(|error| fail(format!("exec: {program:?}: {}", kv_cmdline::reason(&error))))?;
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kv_api::etcdserverpb::Member;
-use kv_cli::advice;
+use kv_cmdline::advice;
 use kv_net::Url;
 
 use super::{Finding, Level, each, finding, list};

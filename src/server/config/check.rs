@@ -1,6 +1,6 @@
 //! Validates combinations of flags, and collects warnings for the operator.
 
-use kv_cli::Voice;
+use kv_cmdline::Voice;
 use kv_net::Url;
 
 use super::convert::BCRYPT_COSTS;

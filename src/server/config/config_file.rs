@@ -10,7 +10,7 @@ use std::fs;
 use std::path::Path;
 
 use kv_base::os_text;
-use kv_cli::parse::closest;
+use kv_cmdline::parse::closest;
 use serde_json::Value as Json;
 use tracing::warn;
 

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueHint};
-use kv_cli::help;
+use kv_cmdline::help;
 
 /// Discovery service, through which the members of a new cluster find each other
 #[derive(Parser)]

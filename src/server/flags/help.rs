@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use kv_cli::examples;
+use kv_cmdline::examples;
 
 use super::FLAGS;
 
@@ -38,7 +38,7 @@ integer nanoseconds.
 /// Returns the output of `kv server --help`.
 pub(crate) fn own_help() -> String {
     let (flags, examples) = (help(), examples::section("kv server"));
-    kv_cli::help::present(&format!(
+    kv_cmdline::help::present(&format!(
         "Run a member of a cluster, or a single server\n\nUsage:\n  kv server [flags]\n\n{flags}{COMMON}{examples}"
     ))
 }

@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use std::path::Path;
 
 use kv_base::{Fault, os_text};
-use kv_cli::Voice;
+use kv_cmdline::Voice;
 use kv_net::flow;
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::raw;

@@ -1,7 +1,7 @@
 //! The startup message for a terminal.
 
-use kv_cli::terminal;
-use kv_cli::terminal::Terminal;
+use kv_cmdline::terminal;
+use kv_cmdline::terminal::Terminal;
 use kv_net::Url;
 use kv_runtime::telemetry;
 

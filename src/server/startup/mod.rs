@@ -358,7 +358,7 @@ async fn initialize(config: &Config) -> Result<(), NotStarted> {
     let options = identify(config, &tls, &[]).await?;
     let own = admission::initialize(options, environment(&tls)).await?;
     let (id, dir) = (own.cluster_id, config.data_dir.display());
-    kv_cli::show(&format!(
+    kv_cmdline::show(&format!(
         "Created cluster {id:x} in {dir}. Now start all members without --init.\n"
     ));
     Ok(())

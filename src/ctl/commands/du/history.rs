@@ -8,9 +8,9 @@ use jiff::Timestamp;
 use kv_api::kvpb::RevisionAtRequest;
 use kv_api::mvccpb::event::EventType;
 use kv_api::mvccpb::{Event, KeyValue};
-use kv_cli::{Voice, progress};
 use kv_client::history::{Events, Keys, Wanted};
 use kv_client::{Client, history};
+use kv_cmdline::{Voice, progress};
 
 /// What kv reports about the age of its history. All fields are 0 for etcd.
 #[derive(Clone, Copy, Default)]

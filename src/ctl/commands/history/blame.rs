@@ -5,9 +5,9 @@ use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use kv_api::etcdserverpb::RangeRequest;
-use kv_cli::Failure;
 use kv_client::history;
 use kv_client::history::Keys;
+use kv_cmdline::Failure;
 use serde_json::json;
 
 use super::{Output, Row, origin_json, print_record};
@@ -66,7 +66,7 @@ impl Blame {
             }
         }
         if output.is_text && output.widths.is_none() {
-            kv_cli::remark("No key has this prefix.");
+            kv_cmdline::remark("No key has this prefix.");
         }
         output.note_missing_origins();
         Ok(())

@@ -4,7 +4,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use kv_base::text::{go, human_size};
-use kv_cli::terminal::{Colour, Terminal};
+use kv_cmdline::terminal::{Colour, Terminal};
 use serde_json::Value;
 use similar::{Algorithm, ChangeTag};
 

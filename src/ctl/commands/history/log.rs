@@ -5,9 +5,9 @@ use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use kv_base::text::{go, human_size};
-use kv_cli::Failure;
 use kv_client::history::{Action, Change, Feed, Filter, Keys, Point, Revision};
 use kv_client::{Client, history};
+use kv_cmdline::Failure;
 use serde_json::{Value, json};
 
 use super::{Output, Row, limit, origin_json, point, print_record};
@@ -119,7 +119,7 @@ impl Log {
             ),
         ];
         for (_, note) in notes.iter().filter(|note| note.0 && output.is_text) {
-            kv_cli::remark(note);
+            kv_cmdline::remark(note);
         }
         output.note_missing_origins();
         Ok(())

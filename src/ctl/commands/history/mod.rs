@@ -12,10 +12,10 @@ pub(crate) use blame::Blame;
 use jiff::{Timestamp, ZonedDateTime};
 use kv_api::kvpb::origin::Kind;
 use kv_base::text::go;
-use kv_cli::terminal::{Colour, Terminal};
-use kv_cli::{Failure, Format};
 use kv_client::history::{Origin, Point};
 use kv_client::{Client, history};
+use kv_cmdline::terminal::{Colour, Terminal};
+use kv_cmdline::{Failure, Format};
 pub(crate) use log::Log;
 use serde_json::{Value, json};
 pub(crate) use undo::{Undo, print_undo_hint};
@@ -66,7 +66,7 @@ impl Output {
 
     fn note_missing_origins(&self) {
         if self.is_text && !self.has_origins {
-            kv_cli::remark("This server is etcd, which does not record times or authors.");
+            kv_cmdline::remark("This server is etcd, which does not record times or authors.");
         }
     }
 
@@ -146,7 +146,7 @@ impl Output {
             let bold = self.terminal.filter(|_| has_heading && number == 0);
             page += &(Terminal::paint(bold, Colour::Bold, &line) + "\n");
         }
-        kv_cli::write(page.as_bytes())
+        kv_cmdline::write(page.as_bytes())
     }
 }
 

@@ -4,10 +4,10 @@ use std::ffi::OsString;
 
 use clap::Args;
 use kv_base::text::quote_bytes_for_shell;
-use kv_cli::definition::EXPECTED;
-use kv_cli::{Failure, progress, terminal};
 use kv_client::history::{Effect, Keys, Plan, Point, Step, Target};
 use kv_client::{Client, history};
+use kv_cmdline::definition::EXPECTED;
+use kv_cmdline::{Failure, progress, terminal};
 use serde_json::{Value, json};
 
 use super::difference::difference;
@@ -337,7 +337,7 @@ fn json(plan: &Plan, revision: Option<i64>, style: JsonStyle) -> Value {
 pub(crate) fn print_undo_hint(context: &Context, keys: &Keys, deleted: i64, revision: i64) {
     if deleted > 1 && progress::is_shown(context.voice) {
         let command = command(context, keys, Target::Revert(revision));
-        kv_cli::remark(format_args!("To undo this:  {command}"));
+        kv_cmdline::remark(format_args!("To undo this:  {command}"));
     }
 }
 

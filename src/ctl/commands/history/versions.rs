@@ -6,10 +6,10 @@ use std::os::unix::ffi::OsStringExt;
 use clap::Args;
 use kv_api::mvccpb::KeyValue;
 use kv_base::text::{go, human_size};
-use kv_cli::Failure;
-use kv_cli::terminal::{Colour, Terminal};
 use kv_client::history;
 use kv_client::history::{Action, Version};
+use kv_cmdline::Failure;
+use kv_cmdline::terminal::{Colour, Terminal};
 use serde_json::{Value, json};
 
 use super::difference::difference;
@@ -75,7 +75,7 @@ impl History {
             _ => String::new(),
         };
         if !note.is_empty() {
-            kv_cli::remark(note);
+            kv_cmdline::remark(note);
         }
         output.note_missing_origins();
         Ok(())

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
-use kv_cli::complete::keys::group;
 use kv_client::history::Keys;
 use kv_client::{Client, Watcher};
+use kv_cmdline::complete::keys::group;
 use kv_runtime::task;
 use kv_runtime::task::Task;
 use parking_lot::Mutex;

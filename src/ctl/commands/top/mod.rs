@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use kv_cli::terminal::{Colour, Terminal};
-use kv_cli::{Failure, table, terminal};
 use kv_client::Config;
+use kv_cmdline::terminal::{Colour, Terminal};
+use kv_cmdline::{Failure, table, terminal};
 use kv_doctor::{Cluster, logged_in};
 
 use self::changes::Changes;
@@ -75,7 +75,7 @@ impl Top {
             let cluster;
             (cluster, login) = poll(config, login).await;
             let text = summary(&cluster) + "\n" + &self.tables(&cluster, changes);
-            kv_cli::write(overwrite(&text).as_bytes())?;
+            kv_cmdline::write(overwrite(&text).as_bytes())?;
         }
     }
 

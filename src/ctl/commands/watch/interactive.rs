@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 
 use clap::{CommandFactory, Parser};
 use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_cli::{Failure, parse};
+use kv_cmdline::{Failure, parse};
 use kv_runtime::{task, threads};
 use tokio::sync::mpsc;
 
@@ -55,7 +55,7 @@ pub(super) async fn run(variables: Variables, context: &mut Context) -> Result<(
                 watches.spawn("print events", printer.follow(watcher, command));
             }
             Instruction::Progress => stream.request_progress(),
-            Instruction::Invalid(text) => kv_cli::remark(text),
+            Instruction::Invalid(text) => kv_cmdline::remark(text),
         }
     }
 }

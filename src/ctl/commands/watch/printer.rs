@@ -7,7 +7,7 @@ use kv_api::error::ApiError;
 use kv_api::etcdserverpb::WatchResponse;
 use kv_api::mvccpb::Event;
 use kv_base::text::go;
-use kv_cli::{Exit, Failure, Format};
+use kv_cmdline::{Exit, Failure, Format};
 use prost::Message;
 use serde_json::{Value, json};
 
@@ -46,7 +46,7 @@ impl Printer {
                 Err(error) => (WatchResponse::default(), Some(error.to_string())),
             };
             if let Some(reason) = &reason {
-                kv_cli::remark(format_args!("watch was canceled ({reason})"));
+                kv_cmdline::remark(format_args!("watch was canceled ({reason})"));
             }
             // If a watch is rejected at creation, etcd's client discards everything but the reason.
             let response = if response.created && response.canceled {
@@ -56,14 +56,14 @@ impl Printer {
             };
             let revision = response.header.unwrap_or_default().revision;
             if reason.is_none() && response.events.is_empty() && revision != 0 {
-                kv_cli::write(format!("progress notify: {revision}\n").as_bytes())?;
+                kv_cmdline::write(format!("progress notify: {revision}\n").as_bytes())?;
             }
             let shown = Shown {
                 canceled: reason.is_some(),
                 response,
             };
             let text = render::render(&shown, self.format, self.render_options)?;
-            kv_cli::write(&text)?;
+            kv_cmdline::write(&text)?;
             if !command.is_empty() {
                 for event in &shown.response.events {
                     run(&command, event, revision).await?;
@@ -110,7 +110,7 @@ async fn run(command: &[OsString], event: &Event, revision: i64) -> Result<(), F
     };
     let words = command.iter().map(|word| go::quote(word.as_bytes()));
     let words: Vec<String> = words.collect();
-    kv_cli::remark(format_args!(
+    kv_cmdline::remark(format_args!(
         "command [{}] error ({problem})",
         words.join(" ")
     ));
