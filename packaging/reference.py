@@ -193,7 +193,7 @@ def metric_item(name, kind, about, labels=()):
 
 
 def metrics_page(_):
-    source = (SOURCE / "base/metrics.rs").read_text()
+    source = (SOURCE / "metrics/lib.rs").read_text()
     table = re.search(r"^table! \{\n(.*?)^\}", source, re.MULTILINE | re.DOTALL)[1]
     client = re.search(r"const CLIENT: .* = (.*);", source)[1]
     blocks = []
@@ -267,7 +267,7 @@ def errors_page(_):
 PAGES = {
     "flags.md": (FLAGS, flags_page, "the help of kv server"),
     "commands.md": (COMMANDS, commands_page, "the help of each command"),
-    "metrics.md": (METRICS, metrics_page, "src/base/metrics.rs and src/archive/metrics.rs"),
+    "metrics.md": (METRICS, metrics_page, "src/metrics/lib.rs and src/archive/metrics.rs"),
     "errors.md": (ERRORS, errors_page, "src/api/error/catalogue.rs and src/cmdline/advice.rs"),
 }
 

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use clap::Args;
 use kv_base::Fault;
-use kv_base::text::{format_duration, human_size};
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Failure, Voice, progress, terminal};
 use kv_ctl::Globals;
@@ -20,6 +19,7 @@ use kv_etcd_files::directory::{Directory, Rules};
 use kv_etcd_files::dirs::Dirs;
 use kv_etcd_files::{DATABASE, ambiguity, database, dirs, import};
 use kv_net::{Dialer, tls};
+use kv_text::{format_duration, human_size};
 use kv_utl::saved::Saved;
 
 /// How many times `kv adopt check` tries to read the files of a running etcd before it reports an error. etcd may

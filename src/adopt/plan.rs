@@ -8,13 +8,13 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::future::join_all;
 use kv_api::etcdserverpb::AlarmType;
-use kv_base::text::{human_size, quote_for_shell as quote};
 use kv_client::Config;
 use kv_cmdline::{Exit, Failure};
 use kv_ctl::Context;
 use kv_doctor::Cluster;
 use kv_server::flags;
 use kv_server::flags::{Refusal, Request};
+use kv_text::{human_size, quote_for_shell as quote};
 
 /// The releases of etcd whose files kv reads.
 const RELEASES: [&str; 4] = ["3.4.", "3.5.", "3.6.", "3.7."];

@@ -8,6 +8,7 @@ pub mod fence;
 pub mod json;
 mod peer;
 pub mod ranges;
+pub mod release;
 mod requests;
 pub mod snapshot;
 pub mod txn;

@@ -40,10 +40,10 @@ use std::{fmt, io};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use kv_adopt::follow::side::Stop;
 use kv_base::Fault;
-use kv_base::text::go;
 use kv_cmdline::{Exit, Failure, Voice, driver, parse};
 use kv_ctl::{Context, Globals};
 use kv_runtime::signals::Signals;
+use kv_text::go;
 
 use self::bucket::Bucket;
 use self::catalog::Chain;

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use kv_base::text::quote_for_shell;
 use kv_client::history::{self, Point};
 use kv_cmdline::Failure;
+use kv_text::quote_for_shell;
 use kv_utl::scratch::Scratch;
 
 use super::catalog::{Catalog, Chain, History, Moment, start_of};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use kv_base::text::format_duration;
 use kv_cmdline::{Exit, Failure, Format};
 use kv_ctl::Context;
+use kv_text::format_duration;
 use serde_json::{Value, json};
 
 use super::bucket::Bucket;

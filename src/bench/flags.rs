@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
-use kv_base::text::go;
 use kv_client::{Client, Config};
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Failure, OWN, Voice, password};
 use kv_net::{Dialer, tls};
 use kv_runtime::task;
+use kv_text::go;
 use parking_lot::Mutex;
 
 use super::keys::seeded_bytes;

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use kv_api::etcdserverpb::{CompactionRequest, HashKvRequest, PutRequest, StatusRequest};
-use kv_base::text::{format_duration, go, human_size};
 use kv_client::{Client, Keys};
 use kv_cmdline::{Failure, OWN};
 use kv_runtime::task;
+use kv_text::{format_duration, go, human_size};
 
 use super::flags::Global;
 use super::keys::{KeySpace, key};

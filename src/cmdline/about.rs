@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 
 use clap::{Arg, Command};
-pub use kv_base::release::{CLUSTER_VERSION as API_VERSION, VERSION};
-use kv_base::text::go;
+pub use kv_api::release::{CLUSTER_VERSION as API_VERSION, VERSION};
+use kv_text::go;
 
 use super::complete::shells;
 use super::definition::{COMPLETION, HELP};

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, Command};
-use kv_base::text::go;
+use kv_text::go;
 
 use crate::voice::Voice;
 

@@ -18,6 +18,7 @@ pub mod examples;
 mod failure;
 mod format;
 mod go_flag;
+pub mod grid;
 pub mod headers;
 pub mod help;
 pub mod parse;

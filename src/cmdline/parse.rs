@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 use clap::{Arg, ArgAction, Command, FromArgMatches};
-use kv_base::text::go;
+use kv_text::go;
 
 use crate::definition::{Kind, arity, flags, help_flag, names};
 use crate::failure::Failure;

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
-use kv_base::text::human_size;
+use kv_text::human_size;
 
 use crate::terminal::Terminal;
 use crate::voice::Voice;

@@ -1,10 +1,9 @@
 //! The tables of `kv`: columns without borders, text on the left, and numbers on the right.
 //!
 //! At a terminal, the heading is bold, states have colours, and the table fits the width. In a pipe, it is plain text
-//! with all columns. etcd's format for `-w table` is in [`kv_base::text::table`].
+//! with all columns. etcd's format for `-w table` is in [`crate::grid`].
 
-use kv_base::text::table::Grid;
-
+use crate::grid::Grid;
 use crate::terminal::{Colour, Terminal};
 
 const GAP: &str = "  ";

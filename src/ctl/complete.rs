@@ -5,11 +5,11 @@ use std::time::Duration;
 use kv_api::etcdserverpb::{
     AuthRoleListRequest, AuthUserListRequest, MemberListRequest, StatusRequest,
 };
-use kv_base::text::go;
 use kv_client::{Client, Config};
 use kv_cmdline::complete::keys::{MAX_CANDIDATES, keys};
 use kv_cmdline::complete::{Candidate, Cursor};
 use kv_cmdline::{Voice, driver};
+use kv_text::go;
 
 use crate::flags::Globals;
 

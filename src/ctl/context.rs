@@ -7,13 +7,13 @@ use std::io::{BufRead, IsTerminal};
 use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
-use kv_base::text::quote_bytes_for_shell;
 use kv_client::{Client, Config};
 use kv_cmdline::parse::Line;
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Exit, Failure, Format, Voice};
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::{Level, tool};
+use kv_text::quote_bytes_for_shell;
 
 use crate::flags::{GivenFlags, Globals, variable_name};
 use crate::render::{Render, RenderOptions};

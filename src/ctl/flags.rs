@@ -5,12 +5,12 @@ use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
 use clap::{Arg, Args, Command};
-use kv_base::text::{format_duration, go};
 use kv_cmdline::definition::Kind;
 use kv_cmdline::parse::Line;
 use kv_cmdline::{Exit, Failure, OWN, Voice, definition};
 use kv_net::{Dialer, tls};
 use kv_runtime::telemetry::{Level, tool};
+use kv_text::{format_duration, go};
 
 /// Valid variables that have no corresponding flag.
 const OTHER_VARIABLES: &[&str] = &[

@@ -2,9 +2,9 @@
 
 use std::io::BufRead;
 
-use kv_base::text::go;
 pub(crate) use kv_cmdline::password::ask as ask_password;
 use kv_cmdline::{Exit, Failure};
+use kv_text::go;
 
 /// Asks on standard error, and fails unless the user answers yes.
 pub(crate) fn confirm(question: &str, input: &mut impl BufRead) -> Result<(), Failure> {

@@ -6,7 +6,6 @@
 use std::time::{Duration, Instant};
 
 use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
-use kv_base::text::human_size;
 use kv_client::Client;
 use kv_cmdline::{Failure, progress};
 pub(crate) use kv_doctor::size;

@@ -6,10 +6,10 @@ use kv_api::etcdserverpb::ResponseHeader;
 use kv_api::json;
 use kv_api::json::{Escape, ShowBytes};
 use kv_api::mvccpb::KeyValue;
-use kv_base::text::table::Grid;
-use kv_base::text::{go, human_size};
+use kv_cmdline::grid::Grid;
 use kv_cmdline::terminal::{Colour, Terminal};
 use kv_cmdline::{Failure, Format, table};
+use kv_text::{go, human_size};
 use prost::Message;
 use serde_json::Value;
 

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use kv_base::text::quote_for_shell;
 use kv_client::Config;
+use kv_text::quote_for_shell;
 use serde_json::Value;
 use tokio::process::Command;
 
@@ -14,7 +14,7 @@ const CATCH_UP: Duration = Duration::from_secs(12);
 const POLL: Duration = Duration::from_secs(2);
 
 /// Returns a note if the archive at `url` has all revisions of `cluster` and has passed its tests, and else a risk.
-pub(crate) async fn examine_archive(url: &str, cluster: &Cluster, config: &Config) -> Finding {
+pub async fn examine_archive(url: &str, cluster: &Cluster, config: &Config) -> Finding {
     let (level, problem, evidence) = match compare(url, cluster, config).await {
         Ok(summary) => (Level::Note, "The archive is up to date.", summary),
         Err(problems) => (

@@ -9,14 +9,14 @@ mod explain;
 mod load;
 mod rules;
 
-pub(crate) use archive::examine_archive;
+pub use archive::examine_archive;
 pub use cluster::{Cluster, peer_objection};
-pub(crate) use cluster::{Node, logged_in, probe};
-pub(crate) use explain::explain;
-pub(crate) use load::Load;
-pub(crate) use rules::{Finding, Level, examine, to_json};
+pub use cluster::{Node, logged_in, probe};
+pub use explain::explain;
+pub use load::Load;
+pub use rules::{Finding, Level, examine, to_json};
 
 /// Formats a database size from a Status response.
 pub fn size(bytes: i64) -> String {
-    kv_base::text::human_size(bytes.max(0) as u64)
+    kv_text::human_size(bytes.max(0) as u64)
 }

@@ -18,9 +18,9 @@ use std::path::{Path, PathBuf, absolute};
 
 use kv_base::Fault;
 use kv_base::tables::Result;
-use kv_base::text::quote_for_shell;
 use kv_storage::disk;
 use kv_storage::disk::{Disk, RealDisk};
+use kv_text::quote_for_shell;
 use tracing::info;
 
 use super::{DATABASE, SNAP_DIR, WAL_DIR, database, wal};

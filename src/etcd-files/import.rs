@@ -6,7 +6,6 @@
 use std::time::{Duration, Instant};
 
 use kv_base::tables::{Batch, Result};
-use kv_base::text::{format_duration, human_size};
 use kv_base::{Fault, disk_space};
 use kv_raft::Identity;
 use kv_runtime::telemetry;
@@ -14,6 +13,7 @@ use kv_state::machine::{Context, founding};
 use kv_storage::disk;
 use kv_storage::disk::{Disk, RealDisk};
 use kv_storage::wal::Position;
+use kv_text::{format_duration, human_size};
 use tracing::{info, warn};
 
 use super::database::Contents;

@@ -6,11 +6,11 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use futures_util::future::join_all;
 use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
-use kv_base::text::human_size;
-use kv_base::text::table::Grid;
 use kv_client::{Client, Config};
+use kv_cmdline::grid::Grid;
 use kv_cmdline::table;
 use kv_cmdline::terminal::Terminal;
+use kv_text::human_size;
 use serde::Serialize;
 use tonic::Code;
 

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::{fmt, io};
 
 use kv_base::os_text;
-use kv_base::text::go;
+use kv_text::go;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scheme {

@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand};
-use kv_base::text::go;
 use kv_cmdline::{Failure, driver, parse};
+use kv_text::go;
 
 /// Proxy between a cluster and many clients
 #[derive(Debug, Parser)]
@@ -250,7 +250,7 @@ pub(crate) struct Start {
     pub(crate) max_concurrent_streams: u64,
 
     /// Memory limit, such as 512MiB; 0 means three quarters of the container's or the machine's memory
-    #[arg(long, value_name = "size", default_value = "0", value_parser = kv_base::text::parse_size)]
+    #[arg(long, value_name = "size", default_value = "0", value_parser = kv_text::parse_size)]
     pub(crate) memory_limit: u64,
 }
 

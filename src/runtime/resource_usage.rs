@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use kv_base::metrics;
+use kv_metrics as metrics;
 use rustix::process::{Resource, getrlimit};
 
 /// Turns off transparent huge pages. A huge page becomes resident as soon as any part of it is used, and zeroing the

@@ -45,7 +45,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use kv_base::release::{ARCH, VERSION};
+use kv_api::release::{ARCH, VERSION};
 use kv_cmdline::{Failure, Voice};
 use kv_net::rpc::body;
 use kv_runtime::threads::Threads;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::select_ok;
 use http::StatusCode;
 use kv_api::etcdserverpb::Member;
-use kv_base::release::CLUSTER_VERSION;
+use kv_api::release::CLUSTER_VERSION;
 use kv_net::dns::resolve;
 use kv_net::{Dialer, Page, Url, tls};
 use kv_raft::Identity;

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use kv_base::metrics;
+use kv_metrics as metrics;
 use kv_net::tls::{Acceptor, Endpoint, Options, make_certificate};
 use kv_net::{Dialer, Settings, Url};
 use kv_runtime::blocking::blocking;

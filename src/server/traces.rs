@@ -6,7 +6,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use http::HeaderMap;
-use kv_base::release::VERSION;
+use kv_api::release::VERSION;
 use kv_client::collector::{
     Attribute, Export, Resource, ResourceSpans, Scope, ScopeSpans, Span, SpanStatus,
 };

@@ -14,7 +14,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use kv_api::error::Detailed;
-use kv_base::{Fault, metrics};
+use kv_base::Fault;
+use kv_metrics as metrics;
 use kv_net::{Bound, Dialer, Remote, RequestBody, Settings, Target, Url};
 use kv_raft::InitialCluster;
 use kv_runtime::signals::{ShutdownCause, Signals};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use kv_base::disk_space::{LOW_BYTES, low};
-use kv_base::metrics;
+use kv_metrics as metrics;
 
 use super::disk::{Disk, File};
 

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use kv_base::metrics;
+use kv_metrics as metrics;
 use kv_raft::Node;
 use kv_state::mvcc::Progress;
 

@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use clap::Args;
 use kv_base::Fault;
-use kv_base::text::{format_duration, human_size};
 use kv_cmdline::{Failure, progress};
+use kv_text::{format_duration, human_size};
 use tracing::info;
 
 use super::Globals;

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use kv_api::etcdserverpb::AlarmType;
-use kv_base::text::{human_size, quote_for_shell};
 use kv_cmdline::{Failure, OWN, progress};
 use kv_etcd_files::{dirs, export};
 use kv_raft::Stopped;
 use kv_state::machine::Machine;
 use kv_state::machine::command::DEFAULT_QUOTA_BYTES;
+use kv_text::{human_size, quote_for_shell};
 
 use super::{Globals, database};
 

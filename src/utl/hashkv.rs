@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use clap::Args;
-use kv_base::text::table::Grid;
+use kv_cmdline::grid::Grid;
 use kv_cmdline::parse::Line;
 use kv_cmdline::{Failure, Format, parse, progress};
 use kv_ctl::{JsonStyle, Page, Render};

@@ -1,14 +1,14 @@
 //! `kv utl`: the equivalent of etcdutl. It works on snapshot files and data directories, without a server.
 
-pub(crate) mod database;
+pub mod database;
 mod defrag;
 mod etcd;
 pub(crate) mod export;
 mod hashkv;
 mod migrate;
 mod salvage;
-pub(crate) mod saved;
-pub(crate) mod scratch;
+pub mod saved;
+pub mod scratch;
 mod snapshot;
 
 use std::ffi::OsString;
@@ -16,13 +16,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use kv_base::text::go;
 use kv_cmdline::parse::Line;
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Exit, Failure, Format, Voice, about, driver, parse, progress, write};
 use kv_ctl::{Render, RenderOptions, render};
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::{Level, tool};
+use kv_text::go;
 
 /// The command line.
 #[derive(Debug, Parser)]

@@ -16,7 +16,6 @@ use clap::Args;
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
 use kv_base::tables::{Batch, Result, Table};
-use kv_base::text::{go, quote_for_shell};
 use kv_cmdline::{Failure, OWN, progress};
 use kv_state::lease::LeaseId;
 use kv_state::machine::Machine;
@@ -25,6 +24,7 @@ use kv_state::mvcc::{Revision, compact};
 use kv_storage::disk::{self, RealDisk};
 use kv_storage::tables::{Remains, Salvaged, Tables};
 use kv_storage::wal;
+use kv_text::{go, quote_for_shell};
 
 use super::scratch::{self, Scratch};
 use super::{Globals, database, saved};

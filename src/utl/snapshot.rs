@@ -4,13 +4,13 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use kv_base::text::human_size;
-use kv_base::text::table::Grid;
+use kv_cmdline::grid::Grid;
 use kv_cmdline::{Failure, Format, parse, progress};
 use kv_ctl::{JsonStyle, Page, Render};
 use kv_net::Url;
 use kv_raft::{InitialCluster, InitialFlags};
 use kv_state::machine::snapshot::{ReadError, Status};
+use kv_text::human_size;
 use serde_json::{Value, json};
 use tracing::info;
 

@@ -3,10 +3,10 @@
 use std::fmt::Write;
 
 use hdrhistogram::Histogram;
-use kv_base::text::human_size;
-use kv_base::text::table::Grid;
+use kv_cmdline::grid::Grid;
 use kv_cmdline::table;
 use kv_cmdline::terminal::Terminal;
+use kv_text::human_size;
 
 use super::{Outcome, Part};
 use crate::cost::Member;

@@ -15,7 +15,7 @@ use futures_util::{FutureExt, StreamExt};
 use http::uri::PathAndQuery;
 use kv_api::error::{ApiError, Detailed};
 use kv_api::etcdserverpb::AuthenticateResponse;
-use kv_base::release::CLUSTER_VERSION;
+use kv_api::release::CLUSTER_VERSION;
 use kv_net::Address;
 use kv_net::rpc::{Method, RetryPolicy};
 use kv_runtime::task::Boxed;

@@ -7,7 +7,7 @@ use jiff::{Span, Timestamp, ZonedDateTime, civil};
 use kv_api::kvpb::origin::Kind;
 use kv_api::kvpb::origins_request::Change;
 use kv_api::kvpb::{OriginsRequest, RevisionAtRequest};
-use kv_base::text::go;
+use kv_text::go;
 use tonic::Code;
 
 use super::{Error, Origin, Result};

@@ -10,10 +10,10 @@ use indicatif::ProgressBar;
 use kv_api::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
-use kv_base::text::go;
 use kv_client::{Client, Endpoint, prefix_end};
 use kv_cmdline::{Exit, Failure, Voice, progress};
 use kv_runtime::task;
+use kv_text::go;
 use parking_lot::Mutex;
 
 use crate::context::Context;

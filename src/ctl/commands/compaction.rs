@@ -7,9 +7,9 @@ use clap::Args;
 use indicatif::ProgressBar;
 use kv_api::etcdserverpb::{CompactionRequest, StatusResponse};
 use kv_api::kvpb::RevisionAtRequest;
-use kv_base::text::go;
 use kv_client::Client;
 use kv_cmdline::{Failure, Voice, progress};
+use kv_text::go;
 
 use crate::arguments::text;
 use crate::context::Context;

@@ -2,9 +2,9 @@
 
 use clap::Args;
 use kv_api::etcdserverpb::DefragmentRequest;
-use kv_base::text::format_duration;
 use kv_client::Client;
 use kv_cmdline::Failure;
+use kv_text::format_duration;
 
 use crate::commands::endpoint::endpoints;
 use crate::context::Context;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::Args;
 use kv_api::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, RangeRequest};
-use kv_base::text::go;
 use kv_client::history::Keys;
 use kv_cmdline::{Failure, OWN, progress};
+use kv_text::go;
 use prost::Message;
 use serde_json::Value;
 

@@ -8,11 +8,11 @@ use kv_api::etcdserverpb::{
     AlarmRequest, AlarmType, HashKvRequest, HashKvResponse, Member, MemberListRequest,
     StatusRequest, StatusResponse,
 };
-use kv_base::text::table::Grid;
-use kv_base::text::{format_duration, go};
 use kv_client::Client;
+use kv_cmdline::grid::Grid;
 use kv_cmdline::{Failure, Format, progress};
 use kv_runtime::task;
+use kv_text::{format_duration, go};
 use serde_json::{Value, json};
 
 use crate::context::Context;

@@ -6,10 +6,10 @@ use std::os::unix::ffi::OsStringExt;
 use clap::Args;
 use kv_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kv_api::etcdserverpb::{RangeRequest, RangeResponse};
-use kv_base::text::go;
 use kv_client::history::{Keys, revision_at};
 use kv_cmdline::definition::EXPECTED;
 use kv_cmdline::{Failure, Format, OWN};
+use kv_text::go;
 use prost::Message;
 use serde_json::Value;
 

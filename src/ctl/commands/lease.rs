@@ -9,8 +9,8 @@ use kv_api::etcdserverpb::{
     LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest,
     ResponseHeader,
 };
-use kv_base::text::go;
 use kv_cmdline::{Exit, Failure, Format, Voice};
+use kv_text::go;
 use prost::Message;
 use serde_json::{Map, Value, json};
 

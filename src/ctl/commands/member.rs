@@ -7,10 +7,10 @@ use kv_api::etcdserverpb::{
     Member as MemberRecord, MemberAddRequest, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, ResponseHeader,
 };
-use kv_base::text::go;
-use kv_base::text::table::Grid;
+use kv_cmdline::grid::Grid;
 use kv_cmdline::{Failure, Format, Voice};
 use kv_net::Url;
+use kv_text::go;
 use prost::Message;
 use serde_json::Value;
 

@@ -7,9 +7,9 @@ use std::os::unix::ffi::OsStringExt;
 use clap::Args;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{LeaseGrantRequest, PutRequest, PutResponse};
-use kv_base::text::{go, human_size, parse_duration};
 use kv_cmdline::definition::EXPECTED;
 use kv_cmdline::{Failure, OWN, progress};
+use kv_text::{go, human_size, parse_duration};
 use prost::Message;
 use serde_json::Value;
 

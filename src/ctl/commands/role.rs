@@ -11,9 +11,9 @@ use kv_api::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleListRequest, AuthRoleListResponse,
     AuthRoleRevokePermissionRequest,
 };
-use kv_base::text::go;
 use kv_client::prefix_end;
 use kv_cmdline::Failure;
+use kv_text::go;
 use prost::Message;
 use serde_json::Value;
 

@@ -13,10 +13,10 @@ use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use kv_api::etcdserverpb::SnapshotResponse;
 use kv_api::snapshot::{DIGEST_BYTES, has_digest};
-use kv_base::text::{format_duration, human_size};
 use kv_client::Responses;
 use kv_cmdline::{Exit, Failure, OWN, Voice, progress};
 use kv_runtime::telemetry::{Level, tool};
+use kv_text::{format_duration, human_size};
 use rustix::fs::{Advice, fadvise};
 
 use crate::backup_source;

@@ -12,9 +12,9 @@ use kv_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::response_op::Response;
 use kv_api::etcdserverpb::{Compare, RequestOp, ResponseOp, TxnRequest, TxnResponse};
-use kv_base::text::go;
 use kv_client::history::Keys;
 use kv_cmdline::{Failure, Voice, help, parse, write};
+use kv_text::go;
 use prost::Message;
 use serde_json::{Value, json};
 

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use clap::Command;
-use kv_base::text::go;
 use kv_client::Config;
 use kv_cmdline::Voice;
 use kv_cmdline::complete::shells::PartialLine;
 use kv_cmdline::complete::{Candidate, Cursor};
+use kv_text::go;
 use rustyline::completion::Pair;
 use rustyline::highlight::Highlighter;
 use rustyline::hint::Hinter;

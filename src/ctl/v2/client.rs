@@ -8,10 +8,10 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full};
-use kv_base::text::go;
 use kv_client::discover;
 use kv_cmdline::{Exit, Failure};
 use kv_net::{Address, Dialer, Scheme, Target, tls};
+use kv_text::go;
 use serde::{Deserialize, Serialize};
 
 use super::line::Line;

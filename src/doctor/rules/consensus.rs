@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kv_base::text::format_duration;
+use kv_text::format_duration;
 
 use super::{Finding, Level, each, finding, list, rounded_duration};
 use crate::cluster::{Cluster, age};

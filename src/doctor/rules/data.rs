@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kv_api::etcdserverpb::{AlarmType, HashKvResponse};
 use kv_api::fence::{Fence, Stage};
-use kv_base::text::human_size;
+use kv_text::human_size;
 
 use super::addresses::NAME_ALL_MEMBERS;
 use super::{Finding, Level, each, finding, list, rounded_duration};

@@ -1,6 +1,6 @@
 //! Rules about performance: slow disks and networks, lagging members, and overload.
 
-use kv_base::text::human_size;
+use kv_text::human_size;
 
 use super::{Finding, Level, each, finding, rounded_duration};
 use crate::Load;

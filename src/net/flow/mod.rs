@@ -28,7 +28,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use kv_base::metrics::ClientMetrics;
+use kv_metrics::ClientMetrics;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 

@@ -7,7 +7,7 @@
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use kv_base::metrics;
+use kv_metrics as metrics;
 use kv_runtime::blocking::blocking;
 use kv_runtime::process_memory;
 use mimalloc as _;

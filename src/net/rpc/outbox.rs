@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::BufMut;
-use kv_base::metrics;
+use kv_metrics as metrics;
 use kv_runtime::sync::Mutex;
 use kv_runtime::task::{Boxed, boxed};
 use tokio::time::timeout;

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, OnceLock, Weak};
 
 use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
-use kv_base::metrics;
 use kv_client::Client;
+use kv_metrics as metrics;
 use kv_net::flow::Account;
 use kv_runtime::task;
 use kv_runtime::task::Task;

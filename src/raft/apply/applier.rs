@@ -21,8 +21,9 @@ use std::{io, mem};
 
 use futures_util::{Stream, TryStreamExt};
 use kv_api::error::Error;
+use kv_base::Fault;
 use kv_base::tables::Batch as Writes;
-use kv_base::{Fault, metrics, text};
+use kv_metrics as metrics;
 use kv_runtime::blocking::{blocking, discard};
 use kv_runtime::clock::Clock;
 use kv_runtime::telemetry::raw;
@@ -31,6 +32,7 @@ use kv_state::cluster::Cluster;
 use kv_state::machine::{Command, Context, Machine, Unfilled};
 use kv_state::mvcc::Values;
 use kv_storage::tables::Tables;
+use kv_text as text;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use tokio::runtime::Handle;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
-use kv_base::{Fault, text};
+use kv_base::Fault;
 use kv_runtime::blocking::blocking;
 use kv_state::machine::{Machine, Options};
 use kv_state::mvcc::{Checkpoint, Loaded, Store};
@@ -16,6 +16,7 @@ use kv_storage::checkpoint;
 use kv_storage::checkpoint::{Reader, Writer};
 use kv_storage::disk::Disk;
 use kv_storage::tables::Tables;
+use kv_text as text;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 

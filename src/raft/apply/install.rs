@@ -4,11 +4,13 @@ use std::mem;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
-use kv_base::{Fault, metrics, text};
+use kv_base::Fault;
+use kv_metrics as metrics;
 use kv_state::machine;
 use kv_storage::disk::{DirLock, Disk};
 use kv_storage::free_space::FreeSpace;
 use kv_storage::successor;
+use kv_text as text;
 use parking_lot::Mutex;
 use tracing::info;
 

@@ -7,12 +7,14 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use kv_base::{Fault, metrics, text};
+use kv_base::Fault;
+use kv_metrics as metrics;
 use kv_runtime::blocking::discard;
 use kv_state::machine::Machine;
 use kv_state::machine::snapshot::Import;
 use kv_storage::disk::DirLock;
 use kv_storage::successor::{Ready, Successor};
+use kv_text as text;
 use prometheus::{Histogram, IntGauge};
 use tracing::{info, warn};
 

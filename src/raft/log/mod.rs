@@ -21,7 +21,8 @@ use std::sync::{Arc, OnceLock};
 
 use futures_util::{Stream, TryStreamExt, stream};
 use kv_api::kvpb;
-use kv_base::{Fault, metrics};
+use kv_base::Fault;
+use kv_metrics as metrics;
 use kv_net::flow::BUDGET;
 use kv_runtime::blocking::blocking_if;
 use kv_state::machine::{Command, command};

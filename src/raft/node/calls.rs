@@ -10,7 +10,7 @@ use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmRequest, AlarmType};
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{MemberChange, Proposal};
-use kv_base::metrics;
+use kv_metrics as metrics;
 use kv_net::flow::{Charge, Kind};
 use kv_state::auth::Caller;
 use kv_state::machine::{Command, Machine, Reply, Unfilled, command, follow};

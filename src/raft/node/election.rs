@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use kv_api::error::{ApiError, Error, Unlisted};
 use kv_api::kvpb::{LogId, Ping};
-use kv_base::{Uptime, text};
+use kv_base::Uptime;
+use kv_text as text;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;

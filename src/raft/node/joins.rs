@@ -12,9 +12,9 @@ use kv_api::etcdserverpb::{Member, MemberRemoveRequest};
 use kv_api::kvpb::joined::Obstacle;
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{Join, MemberChange};
-use kv_base::text::format_duration;
 use kv_state::cluster::Cluster;
 use kv_state::v2::store::auth_path;
+use kv_text::format_duration;
 use tracing::{info, warn};
 
 use super::Node;

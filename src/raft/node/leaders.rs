@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use kv_api::error::{ApiError, Error, Unlisted};
-use kv_base::{Fault, Uptime, metrics, text};
+use kv_base::{Fault, Uptime};
+use kv_metrics as metrics;
+use kv_text as text;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant, RaftMetrics, ServerState};
 use tracing::{info, warn};

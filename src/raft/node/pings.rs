@@ -9,8 +9,9 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kv_api::etcdserverpb::AlarmType;
 use kv_api::kvpb::{Ping, Pong, StateMark};
-use kv_base::{metrics, text};
+use kv_metrics as metrics;
 use kv_runtime::telemetry::raw;
+use kv_text as text;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 

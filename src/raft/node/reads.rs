@@ -16,7 +16,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kv_api::error::{ApiError, Error};
 use kv_api::kvpb::{LogId, ReadIndex, SavedTerm};
-use kv_base::metrics;
+use kv_metrics as metrics;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::vote::RaftLeaderId;

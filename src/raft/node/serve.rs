@@ -18,7 +18,8 @@ use kv_api::kvpb::{
     Append, Forward, Forwarded, Greeting, Introduction, Joined, LogEntry, PeerRequest,
     PeerResponse, Pong, Proposal, Refusal, Renewal, RequestVote, SnapshotPart, TransferReply,
 };
-use kv_base::{Fault, metrics};
+use kv_base::Fault;
+use kv_metrics as metrics;
 use kv_runtime::blocking::{blocking, discard};
 use kv_runtime::threads::run_on;
 use kv_state::cluster::cluster_id;

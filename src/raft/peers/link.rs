@@ -13,7 +13,7 @@ use bytes::BytesMut;
 pub(crate) use kv_api::kvpb::peer_request::Ask;
 pub(crate) use kv_api::kvpb::peer_response::Answer;
 use kv_api::kvpb::{Hello, PeerRequest, PeerResponse};
-use kv_base::metrics;
+use kv_metrics as metrics;
 use kv_runtime::supervisor::Tasks;
 use openraft::base::BoxFuture;
 use parking_lot::Mutex;

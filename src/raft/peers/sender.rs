@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_api::kvpb::{Ping, SnapshotPart};
-use kv_base::{metrics, text};
+use kv_metrics as metrics;
 use kv_net::flow::BUDGET;
 use kv_runtime::blocking::blocking;
 use kv_state::machine::snapshot::Export;
+use kv_text as text;
 use tracing::{info, warn};
 
 use super::link::{Answer, Ask, Link, LinkError};

@@ -8,7 +8,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use kv_base::metrics;
+use kv_metrics as metrics;
 use openraft::base::BoxFuture;
 use prometheus::IntCounter;
 use prost::Message;

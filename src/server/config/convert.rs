@@ -4,10 +4,10 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kv_base::text::go;
 use kv_net::tls;
 use kv_raft::InitialCluster;
 use kv_state::machine::command::Quota;
+use kv_text::go;
 
 use super::host::PortFlags;
 use super::source::Source;

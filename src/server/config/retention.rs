@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use kv_base::text;
-use kv_base::text::go;
+use kv_text as text;
+use kv_text::go;
 
 use super::FlagValues;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kv_base::text::go;
+use kv_text::go;
 
 use super::former::FORMER;
 use super::{FLAGS, Flag, FlagValues, FoundFlag};

@@ -1,8 +1,8 @@
 //! Parses the command line with the syntax and error messages of Go's `flag` package.
 
-use kv_base::text::go;
 use kv_cmdline::GoFlag;
 use kv_cmdline::parse::closest;
+use kv_text::go;
 
 use super::{FLAGS, FlagValues, FoundFlag, Kind};
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kv_base::text;
-use kv_base::text::go;
-use kv_base::text::go::NumError;
 use kv_net::Url;
+use kv_text as text;
+use kv_text::go;
+use kv_text::go::NumError;
 
 use super::GATES;
 use super::table::LATER_GATES;

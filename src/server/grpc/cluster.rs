@@ -4,7 +4,7 @@ use kv_api::error::ApiError;
 use kv_api::etcdserverpb::*;
 use kv_api::kvpb::MemberChange;
 use kv_api::kvpb::member_change::Change;
-use kv_base::metrics;
+use kv_metrics as metrics;
 use kv_net::Url;
 use kv_state::cluster;
 

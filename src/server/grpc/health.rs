@@ -8,7 +8,7 @@ use kv_api::encoded::Encoded;
 use kv_api::error::Unlisted;
 use kv_api::healthpb::health_check_response::ServingStatus;
 use kv_api::healthpb::*;
-use kv_base::metrics;
+use kv_metrics as metrics;
 use kv_net::rpc::message;
 
 use super::Result;

@@ -8,9 +8,10 @@ use futures_util::{Stream, stream};
 use http::HeaderMap;
 use kv_api::encoded::Encoded;
 use kv_api::etcdserverpb::{SnapshotRequest, SnapshotResponse};
-use kv_base::release::CLUSTER_VERSION;
-use kv_base::{metrics, text};
+use kv_api::release::CLUSTER_VERSION;
+use kv_metrics as metrics;
 use kv_net::rpc::{head, message};
+use kv_text as text;
 use tracing::info;
 
 use super::Result;

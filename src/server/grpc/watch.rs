@@ -14,7 +14,7 @@ use http_body_util::BodyExt;
 use kv_api::error::Error;
 use kv_api::etcdserverpb::watch_request::RequestUnion;
 use kv_api::etcdserverpb::{WatchCreateRequest, WatchRequest};
-use kv_base::metrics;
+use kv_metrics as metrics;
 use kv_net::flow::{Account, Charge, Kind};
 use kv_net::rpc::outbox::{BATCH_BYTES, Outbox};
 use kv_net::rpc::shared_bytes::Data;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use hyper::ext::ReasonPhrase;
 use kv_api::error::ApiError;
-use kv_base::release::VERSION;
+use kv_api::release::VERSION;
 use kv_net::flow::Account;
 pub(crate) use kv_net::rpc::body::answer;
 use kv_net::rpc::head;

@@ -4,7 +4,7 @@ use std::sync::{Arc, LazyLock};
 
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use kv_api::etcdserverpb::AlarmType;
-use kv_base::metrics;
+use kv_metrics as metrics;
 use kv_net::flow::{Account, Workers};
 use kv_runtime::resource_usage;
 use parking_lot::Mutex;

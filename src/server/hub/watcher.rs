@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kv_api::KeyRange;
 use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_api::etcdserverpb::watch_create_request::FilterType;
-use kv_base::metrics;
+use kv_metrics as metrics;
 use kv_net::flow::Charge;
 use kv_net::rpc::outbox::Outbox;
 use kv_net::rpc::watch_frame::{Events, Frame};

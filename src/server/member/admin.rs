@@ -6,15 +6,17 @@ use std::time::{Duration, Instant};
 
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::{Member, StatusResponse};
-use kv_base::release::VERSION;
+use kv_api::release::VERSION;
 use kv_base::tables::Table;
-use kv_base::{Fault, disk_space, metrics, tables, text};
+use kv_base::{Fault, disk_space, tables};
+use kv_metrics as metrics;
 use kv_net::flow::{Account, Workers};
 use kv_raft::Node;
 use kv_state::machine::Machine;
 use kv_state::machine::snapshot::Walk;
 use kv_state::mvcc::{HashKv, HashScan, Store};
 use kv_storage::tables::Tables;
+use kv_text as text;
 use tokio::sync::watch;
 use tracing::info;
 

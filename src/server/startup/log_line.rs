@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use kv_base::release::{ARCH, VERSION};
-use kv_base::text;
+use kv_api::release::{ARCH, VERSION};
 use kv_net::Url;
 use kv_runtime::telemetry::fields;
+use kv_text as text;
 use serde_json::json;
 use tracing::info;
 

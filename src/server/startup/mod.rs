@@ -17,8 +17,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
+use kv_api::release::VERSION;
 use kv_base::Fault;
-use kv_base::release::VERSION;
 use kv_net::dns::resolve;
 use kv_net::flow::BUDGET;
 use kv_net::{Bound, Url};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kv_api::etcdserverpb::PutRequest;
-use kv_base::release::VERSION;
+use kv_api::release::VERSION;
 use kv_net::Remote;
 use kv_raft::testing::Alone;
 use kv_raft::{Environment, Node, Options};

@@ -21,7 +21,8 @@ use kv_api::error::ApiError;
 use kv_api::etcdserverpb::LeaseCheckpoint;
 use kv_api::kvpb::LeaseRecord;
 use kv_base::tables::{Batch, Table, View};
-use kv_base::{Fault, Uptime, metrics, tables};
+use kv_base::{Fault, Uptime, tables};
+use kv_metrics as metrics;
 use prost::Message;
 pub use table::Leases;
 

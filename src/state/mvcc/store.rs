@@ -20,7 +20,8 @@ use kv_api::mvccpb::KeyValue;
 #[cfg(any(test, feature = "testing"))]
 use kv_api::{error::Error, etcdserverpb::RangeResponse};
 use kv_base::tables::{Batch, Table, View};
-use kv_base::{Fault, metrics, tables};
+use kv_base::{Fault, tables};
+use kv_metrics as metrics;
 
 use super::cache::Cache;
 use super::checkpoint::Loaded;

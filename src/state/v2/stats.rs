@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use kv_api::kvpb::V2Action;
-use kv_base::metrics;
+use kv_metrics as metrics;
 
 use super::page;
 

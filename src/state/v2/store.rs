@@ -16,7 +16,8 @@ use std::vec;
 use bytes::Bytes;
 use kv_api::kvpb::{V2Action, V2Event, V2Node, V2Request};
 use kv_base::tables::{Batch, Pair, Table, View};
-use kv_base::{Fault, metrics, tables};
+use kv_base::{Fault, tables};
+use kv_metrics as metrics;
 use prost::Message;
 
 use super::history::{Change, History};

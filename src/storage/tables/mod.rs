@@ -18,8 +18,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kv_base::Fault;
 use kv_base::tables::{Batch, Budget, Pair, Records, Result, Table, View};
-use kv_base::{Fault, metrics};
+use kv_metrics as metrics;
 use kv_runtime::process_memory;
 use kv_runtime::worker::Worker;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};

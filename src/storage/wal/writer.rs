@@ -9,9 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kv_base::Fault;
 use kv_base::tables::Result;
-use kv_base::{Fault, metrics, text};
+use kv_metrics as metrics;
 use kv_runtime::worker::Worker;
+use kv_text as text;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::index::{Change, Index, Published, Slot, State};

@@ -390,7 +390,7 @@ impl Reader<'_> {
             Some('\'') => format!(r"invalid character '\'' {context}"),
             Some('"') => format!("invalid character '\"' {context}"),
             Some(other) => {
-                let quoted = kv_base::text::go::quote(other.to_string().as_bytes());
+                let quoted = kv_text::go::quote(other.to_string().as_bytes());
                 format!("invalid character '{}' {context}", quoted.trim_matches('"'))
             }
             None => "unexpected EOF".into(),

@@ -11,12 +11,12 @@ use clap::Args;
 use jiff::SignedDuration;
 use kv_api::etcdserverpb::{RangeRequest, StatusRequest, StatusResponse};
 use kv_api::mvccpb::KeyValue;
-use kv_base::text::human_size;
-use kv_base::text::table::Grid;
 use kv_client::Client;
 use kv_client::history::{Keys, bounds};
 use kv_cmdline::complete::keys::group;
+use kv_cmdline::grid::Grid;
 use kv_cmdline::{Failure, Format, Voice, progress, table, terminal};
+use kv_text::human_size;
 use serde_json::{Value, json};
 
 use self::history::Retention;

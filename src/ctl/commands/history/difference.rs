@@ -3,8 +3,8 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use kv_base::text::{go, human_size};
 use kv_cmdline::terminal::{Colour, Terminal};
+use kv_text::{go, human_size};
 use serde_json::Value;
 use similar::{Algorithm, ChangeTag};
 

@@ -4,10 +4,10 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
-use kv_base::text::{go, human_size};
 use kv_client::history::{Action, Change, Feed, Filter, Keys, Point, Revision};
 use kv_client::{Client, history};
 use kv_cmdline::Failure;
+use kv_text::{go, human_size};
 use serde_json::{Value, json};
 
 use super::{Output, Row, limit, origin_json, point, print_record};

@@ -3,11 +3,11 @@
 use std::ffi::OsString;
 
 use clap::Args;
-use kv_base::text::quote_bytes_for_shell;
 use kv_client::history::{Effect, Keys, Plan, Point, Step, Target};
 use kv_client::{Client, history};
 use kv_cmdline::definition::EXPECTED;
 use kv_cmdline::{Failure, progress, terminal};
+use kv_text::quote_bytes_for_shell;
 use serde_json::{Value, json};
 
 use super::difference::difference;

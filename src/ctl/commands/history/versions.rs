@@ -5,11 +5,11 @@ use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use kv_api::mvccpb::KeyValue;
-use kv_base::text::{go, human_size};
 use kv_client::history;
 use kv_client::history::{Action, Version};
 use kv_cmdline::Failure;
 use kv_cmdline::terminal::{Colour, Terminal};
+use kv_text::{go, human_size};
 use serde_json::{Value, json};
 
 use super::difference::difference;

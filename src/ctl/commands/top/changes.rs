@@ -3,13 +3,13 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use kv_base::text::human_size;
-use kv_base::text::table::Grid;
 use kv_client::history::Keys;
 use kv_client::{Client, Watcher};
 use kv_cmdline::complete::keys::group;
+use kv_cmdline::grid::Grid;
 use kv_runtime::task;
 use kv_runtime::task::Task;
+use kv_text::human_size;
 use parking_lot::Mutex;
 
 /// Maximum number of prefixes that `top` counts changes for, to bound its memory. Changes below further prefixes are

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 
 use kv_api::etcdserverpb::StatusResponse;
-use kv_base::text::human_size;
-use kv_base::text::table::Grid;
+use kv_cmdline::grid::Grid;
 use kv_doctor::{Cluster, Load, Node};
+use kv_text::human_size;
 
 use crate::commands::endpoint::role;
 

@@ -7,9 +7,9 @@ use std::ffi::OsString;
 
 use clap::Args;
 use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_base::text::go;
 use kv_client::prefix_end;
 use kv_cmdline::{Exit, Failure, parse};
+use kv_text::go;
 
 use self::printer::Printer;
 use crate::context::Context;

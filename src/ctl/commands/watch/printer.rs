@@ -6,8 +6,8 @@ use std::os::unix::ffi::OsStrExt;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::WatchResponse;
 use kv_api::mvccpb::Event;
-use kv_base::text::go;
 use kv_cmdline::{Exit, Failure, Format};
+use kv_text::go;
 use prost::Message;
 use serde_json::{Value, json};
 

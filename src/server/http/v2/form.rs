@@ -1,8 +1,8 @@
 //! Parses parameters like Go's `ParseForm`: first from the body, then from the query.
 
 use http::{Method, header};
-use kv_base::text::go;
 use kv_state::v2::{Code, Refusal};
+use kv_text::go;
 
 use super::BufferedRequest;
 

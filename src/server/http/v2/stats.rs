@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use http::{Method, Response, StatusCode};
 use jiff::Timestamp;
-use kv_base::text;
+use kv_text as text;
 use serde_json::json;
 
 use super::{error_response, method_not_allowed};

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use kv_api::KeyRange;
 use kv_api::error::{ApiError, DUPLICATE_WATCH, EMPTY_RANGE, Unlisted, reason};
 use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
-use kv_base::metrics;
+use kv_metrics as metrics;
 use kv_net::flow::Charge;
 use kv_net::rpc::outbox::Outbox;
 use kv_net::rpc::watch_frame::Frame;

@@ -9,11 +9,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::CompactionRequest;
-use kv_base::{Fault, Uptime, metrics, text};
+use kv_base::{Fault, Uptime};
+use kv_metrics as metrics;
 use kv_raft::Node;
 use kv_runtime::blocking::blocking;
 use kv_state::machine::Command;
 use kv_state::mvcc::Progress;
+use kv_text as text;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use kv_api::etcdserverpb::AlarmType;
 use kv_api::kvpb::{LeaseExpireRequest, V2ExpireRequest};
-use kv_base::{Uptime, metrics};
+use kv_base::Uptime;
+use kv_metrics as metrics;
 use kv_raft::Node;
 use kv_runtime::process_memory;
 use kv_state::lease::{LeaseId, Lessor};

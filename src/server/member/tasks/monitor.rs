@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_api::kvpb::{Attributes, ClusterMemberAttrSetRequest};
-use kv_base::release::VERSION;
-use kv_base::{Uptime, metrics, text};
+use kv_api::release::VERSION;
+use kv_base::Uptime;
+use kv_metrics as metrics;
 use kv_net::flow;
 use kv_raft::Node;
 use kv_runtime::blocking::blocking;
 use kv_runtime::{process_memory, resource_usage};
 use kv_state::machine::Command;
+use kv_text as text;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 

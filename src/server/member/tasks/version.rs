@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use kv_api::error::{ApiError, Error};
 use kv_api::kvpb::{ClusterVersionSetRequest, DowngradeInfoSetRequest};
-use kv_base::metrics;
-use kv_base::release::{CLUSTER_VERSION, VERSION};
+use kv_api::release::{CLUSTER_VERSION, VERSION};
+use kv_metrics as metrics;
 use kv_state::machine::Command;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};

@@ -341,7 +341,7 @@ impl Session {
         match name {
             "tick" => {
                 let text = words.text(0);
-                let step = kv_base::text::parse_duration(text).expect("a duration");
+                let step = kv_text::parse_duration(text).expect("a duration");
                 member.now = member.now + step;
                 member.machine.lessor.scan(member.now, Duration::ZERO);
                 String::new()

@@ -20,8 +20,8 @@ use kv_api::mvccpb::KeyValue;
 use kv_api::ranges::first_within;
 use kv_api::txn::MAX_DEPTH;
 use kv_api::{KeyRange, KeyRanges};
-use kv_base::metrics;
 use kv_base::tables::Batch;
+use kv_metrics as metrics;
 
 use super::index::Version;
 use super::range::{RangeScan, header};

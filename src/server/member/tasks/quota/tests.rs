@@ -12,7 +12,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::kvpb::MemberChange;
 use kv_api::kvpb::member_change::Change;
-use kv_base::release::VERSION;
+use kv_api::release::VERSION;
 use kv_net::Url;
 use kv_raft::testing::cluster::TestMember;
 use kv_raft::{

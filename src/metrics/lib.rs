@@ -388,7 +388,7 @@ mod tests {
             // A metric with labels is exported only after its first sample, so also search this file's source for its
             // name.
             let known = text.contains(&format!("# TYPE {family} "))
-                || include_str!("metrics.rs").contains(&format!("\"{family}\""));
+                || include_str!("lib.rs").contains(&format!("\"{family}\""));
             assert!(known, "{name}");
             count += 1;
         }

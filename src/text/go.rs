@@ -3,8 +3,6 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::text;
-
 /// Go's `strconv.ErrSyntax` and `strconv.ErrRange`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NumError {
@@ -208,7 +206,7 @@ pub fn format_float(number: f64) -> String {
 
 /// Parses a duration like `time.ParseDuration`. A negative duration becomes zero.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    if let Some(nanos) = text::parse_duration_ns(text) {
+    if let Some(nanos) = crate::parse_duration_ns(text) {
         return Ok(Duration::from_nanos(nanos.max(0) as u64));
     }
     let quoted = quote(text.as_bytes());
@@ -233,7 +231,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 /// Formats nanoseconds like Go's `time.Duration`.
 pub fn format_duration(nanos: i64) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
-    let length = text::format_duration(Duration::from_nanos(nanos.unsigned_abs()));
+    let length = crate::format_duration(Duration::from_nanos(nanos.unsigned_abs()));
     format!("{sign}{length}")
 }
 

@@ -1,7 +1,6 @@
 //! Text forms that etcd prints and parses: durations in Go's notation, sizes in units of 1000.
 
 pub mod go;
-pub mod table;
 
 use std::time::Duration;
 
