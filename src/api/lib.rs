@@ -6,6 +6,7 @@ pub mod encoded;
 pub mod error;
 pub mod fence;
 pub mod json;
+pub mod method;
 mod peer;
 pub mod ranges;
 pub mod release;

@@ -1,6 +1,6 @@
 //! The subset of the OpenTelemetry protocol (OTLP) that is needed to export spans to a collector.
 
-use kv_net::rpc::RetryPolicy;
+use kv_api::method::RetryPolicy;
 
 use crate::channel::Route;
 use crate::{Client, Result};

@@ -12,7 +12,8 @@ use futures_util::future::BoxFuture;
 use http::{Request, Response, Uri, header};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
-use kv_net::rpc::{RetryPolicy, paths};
+use kv_api::method::RetryPolicy;
+use kv_net::rpc::paths;
 use parking_lot::Mutex;
 use tonic::Status;
 

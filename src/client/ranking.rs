@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::HeaderValue;
-use kv_net::rpc::RetryPolicy;
+use kv_api::method::RetryPolicy;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;

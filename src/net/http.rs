@@ -7,21 +7,18 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
 use futures_util::TryFutureExt;
 use http::{Request, Response};
-use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use kv_overload::Remote;
 use kv_runtime::task::{self, Boxed};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::flow::Kind;
-use super::remote::Remote;
 use super::rpc::body::{Body, InPieces};
 use super::stream::{FIRST_BYTES, Stream};
 use super::tls::Acceptor;
@@ -47,20 +44,6 @@ const STREAMS: u32 = 1 << 14;
 const HEAD_BYTES: usize = 128 << 10;
 
 pub type RequestBody = Incoming;
-
-impl Remote {
-    /// Reads a whole request body. Returns `None` if it breaks off, exceeds `most` bytes, or lacks memory.
-    pub async fn read(&self, mut body: RequestBody, most: usize) -> Option<Bytes> {
-        let (mut bytes, mut charge) = (BytesMut::new(), self.account().charge(Kind::Requests));
-        while let Some(frame) = body.frame().await {
-            bytes.extend_from_slice(&frame.ok()?.into_data().unwrap_or_default());
-            if bytes.len() > most || charge.resize(bytes.len()).is_err() {
-                return None;
-            }
-        }
-        Some(charge.attach(bytes.freeze()))
-    }
-}
 
 /// Starts the tasks for the HTTP/2 calls of a connection.
 #[derive(Clone)]
@@ -193,7 +176,7 @@ pub(crate) struct Connection {
     pub(crate) stop: CancellationToken,
 }
 
-pub(crate) type Failure = Box<dyn Error + Send + Sync>;
+pub type Failure = Box<dyn Error + Send + Sync>;
 
 impl Connection {
     pub(crate) async fn run(self, mut stream: Stream) -> Result<(), Failure> {

@@ -1,6 +1,6 @@
-//! Networking for all programs: addresses, TLS, connections, gRPC framing and the memory budget.
+//! Networking for all programs: addresses, TLS, connections and gRPC framing.
 //!
-//! What clients send and receive is charged to the budget ([`flow`]). This crate knows the methods of the API ([`rpc`]),
+//! What clients send and receive is charged to the budget ([`kv_overload`]). This crate knows the methods of the API ([`rpc`]),
 //! but not what they do.
 //!
 //! A [`Url`] is a listen or advertise URL, an [`Address`] is what is dialled, and a [`Stream`] is a connection of any
@@ -9,33 +9,27 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod authority;
-mod connections;
 mod dial;
 pub mod dns;
-pub mod flow;
 mod hosts;
 mod http;
 mod listen;
 mod outgoing;
 pub mod packet;
 mod pool;
-mod remote;
 pub mod rpc;
 mod stream;
-#[cfg(any(test, feature = "testing"))]
-pub mod testing;
 pub mod tls;
 mod url;
 
 pub use authority::Corrector;
-pub use connections::connection_limit;
 pub use dial::{Dialer, Page};
 pub use dns::lookup_srv;
 #[cfg(feature = "testing")]
 pub use http::serve_stream;
-pub use http::{DynService, RequestBody, Service, Settings};
+pub use http::{DynService, Failure, RequestBody, Service, Settings};
+pub use kv_overload::Remote;
 pub use listen::{Bound, raise_file_limit, serve};
 pub use pool::Pool;
-pub use remote::Remote;
 pub use stream::Stream;
 pub use url::{Address, Scheme, Target, Url};

@@ -12,6 +12,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use kv_base::os_text;
+use kv_overload::Remote;
+use kv_overload::connections::{Seldom, Slot, Source, connection_limit};
 use kv_runtime::task::{Boxed, Tracker, boxed};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -20,9 +22,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use super::connections::{Seldom, Slot, Source, connection_limit};
 use super::http::{Connection, DynService, PREFACE, Settings};
-use super::remote::Remote;
 use super::stream::{FIRST_BYTES, Stream};
 use super::url::Url;
 

@@ -11,13 +11,14 @@ use http::{HeaderMap, Response};
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt, BodyStream};
 use kv_api::error::{Detailed, Unlisted};
+use kv_api::method::RetryPolicy;
 use kv_client::{Client, Meter, ResponseBody};
-use kv_net::flow::{Account, Charge, Kind};
 pub(crate) use kv_net::rpc::body::Body;
 use kv_net::rpc::body::with_trailers;
 use kv_net::rpc::message::PREFIX;
 use kv_net::rpc::shared_bytes::Data;
-use kv_net::rpc::{Encoding, Method, RetryPolicy, head};
+use kv_net::rpc::{Encoding, Method, head};
+use kv_overload::{Account, Charge, Kind};
 use parking_lot::Mutex;
 use tonic::Status;
 

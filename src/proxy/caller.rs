@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, Request};
 use kv_client::Client;
-use kv_net::flow::Charge;
 use kv_net::rpc::{Encoding, Inbound, head};
 use kv_net::{Remote, RequestBody};
+use kv_overload::Charge;
 use tonic::Status;
 use tonic::metadata::{Ascii, MetadataValue};
 

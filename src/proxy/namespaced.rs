@@ -5,10 +5,11 @@
 use kv_api::encoded::Encoded;
 use kv_api::error::Detailed;
 use kv_api::etcdserverpb::RangeStreamResponse;
+use kv_api::keyed_methods;
+use kv_api::keyless_methods;
 use kv_client::Client;
 use kv_net::rpc::Method;
 use kv_net::rpc::message::{decode, write};
-use kv_net::{keyed_methods, keyless_methods};
 use tonic::Status;
 
 /// Returns true if the prefix applies to keys in this method's request or response.

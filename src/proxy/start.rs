@@ -141,8 +141,8 @@ async fn discover(
 /// Runs the proxy until it receives a signal.
 async fn run(mut start: Start) -> Result<ShutdownCause, String> {
     discover(&start.discovery, &mut start.endpoints).await?;
-    kv_net::flow::set_limit(Some(start.memory_limit).filter(|bytes| *bytes > 0));
-    let _memory = task::spawn("memory", kv_net::flow::enforce(|_| 0, || 0));
+    kv_overload::set_limit(Some(start.memory_limit).filter(|bytes| *bytes > 0));
+    let _memory = task::spawn("memory", kv_overload::enforce(|_| 0, || 0));
     let mut signals = Signals::new().map_err(|error| error.to_string())?;
     let tls = acceptor(&start)?;
     let scheme = if tls.is_some() { "https" } else { "http" };
@@ -257,7 +257,9 @@ fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front
         )),
         pages: Pages {
             client: keys.clone(),
-            permits: Arc::new(Semaphore::new(kv_net::connection_limit() / FORWARDED_SHARE)),
+            permits: Arc::new(Semaphore::new(
+                kv_overload::connections::connection_limit() / FORWARDED_SHARE,
+            )),
             has_gateway: namespaced_client.is_none(),
             itself,
         },

@@ -3,8 +3,8 @@
 use std::str::FromStr;
 
 use kv_api::json::wire::{Raw, take};
-use kv_net::flow::Priority;
 use kv_net::rpc::Method;
+use kv_overload::Priority;
 
 /// The rules in the order of the flag. The first one that matches a call applies.
 #[derive(Clone, Debug, Default)]
@@ -119,7 +119,7 @@ fn field(mut message: &[u8], number: u32) -> Option<&[u8]> {
 mod tests {
     use kv_api::etcdserverpb::request_op::Request;
     use kv_api::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
-    use kv_net::flow::Priority::*;
+    use kv_overload::Priority::*;
     use prost::Message;
 
     use super::*;

@@ -130,7 +130,7 @@ pub(crate) async fn run(
         let serve = kv_net::serve(bound, proxy.clone(), settings, stop.clone());
         listeners.spawn("client listener", serve);
     }
-    let _memory = task::spawn("memory", kv_net::flow::enforce(|_| 0, || 0));
+    let _memory = task::spawn("memory", kv_overload::enforce(|_| 0, || 0));
     notify_init();
     let refresh = refresh(&proxy, &tls.dialer, peers, &file);
     let ending = tokio::select! {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use kv_api::error::{ApiError, Detailed, Error};
 use kv_api::etcdserverpb::PutRequest;
-use kv_net::flow::BUDGET;
+use kv_overload::BUDGET;
 use kv_raft::Node;
 use kv_runtime::process_memory;
 use kv_state::auth::Caller;

@@ -12,7 +12,7 @@ use kv_api::kvpb::peer_request::Ask;
 use kv_api::kvpb::peer_response::Answer;
 use kv_base::Uptime;
 use kv_metrics as metrics;
-use kv_net::flow::Charge;
+use kv_overload::Charge;
 use kv_raft::LeaseService;
 use kv_state::auth::{Access, Caller, Who};
 use kv_state::lease::{LeaseId, Leases, Renewal};

@@ -26,7 +26,7 @@ use std::{io, thread};
 
 use futures_util::future::BoxFuture;
 use kv_api::etcdserverpb::{AlarmMember, AlarmType};
-use kv_net::flow::Workers;
+use kv_overload::Workers;
 use kv_raft::{LogJoin, Node, Wire};
 use kv_state::v2::Refusal;
 use kv_state::v2::page::Listing;

@@ -7,7 +7,7 @@ use kv_api::error::{ApiError, Error};
 use kv_api::kvpb::Origin;
 use kv_api::kvpb::origins_request::Change;
 use kv_base::tables::View;
-use kv_net::flow::Account;
+use kv_overload::Account;
 use kv_runtime::blocking::blocking;
 use kv_state::auth::Who;
 use kv_state::machine::Machine;

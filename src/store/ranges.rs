@@ -13,7 +13,7 @@ use kv_api::error::{ApiError, Error, Unlisted};
 use kv_api::etcdserverpb::{
     LeaseTimeToLiveResponse, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
-use kv_net::flow::{Account, BUDGET, Charge, Kind, SMALL_BYTES, convert};
+use kv_overload::{Account, BUDGET, Charge, Kind, SMALL_BYTES, convert};
 use kv_state::auth::Who;
 use kv_state::lease::LeaseId;
 use kv_state::machine::{Command, Machine, command};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kv_api::error::{ApiError, Detailed, Error, Succeeded};
 use kv_api::etcdserverpb::DeleteRangeRequest;
 use kv_api::kvpb::V2Request;
-use kv_net::flow::{Account, BUDGET, Charge, Kind};
+use kv_overload::{Account, BUDGET, Charge, Kind};
 use kv_raft::KEPT_COPIES;
 use kv_state::auth::{Caller, Who};
 use kv_state::machine::command::Class;

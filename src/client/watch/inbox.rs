@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kv_api::etcdserverpb::WatchResponse;
 use kv_api::mvccpb::Event;
-use kv_net::flow::{Account, Charge, Kind};
+use kv_overload::{Account, Charge, Kind};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::Result;
@@ -140,7 +140,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_response_is_charged_and_never_refused() {
-        let [account] = kv_net::testing::accounts(1 << 20);
+        let [account] = kv_overload::testing::accounts(1 << 20);
         let (mut output, mut inbox) = Output::new(2, 16 << 20);
         output.charge_to(&account);
         for events in [100, 10_000] {

@@ -9,11 +9,11 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body::{Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, StreamBody};
+use kv_overload::Charge;
 use tonic::Status;
 
 use super::shared_bytes::Data;
 use super::{Encoding, head};
-use crate::flow::Charge;
 
 pub enum Body {
     Text(Option<Data>),

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
 use kv_api::error::{Detailed, Unlisted};
+use kv_api::method::{Method, is_service};
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::body::Body;
 use super::message::Encoding;
-use super::method::{Method, is_service};
 
 // The headers that every call looks up. A name that is given as text is parsed for each lookup.
 pub const API_VERSION: HeaderName = HeaderName::from_static("client-api-version");

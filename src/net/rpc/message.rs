@@ -17,13 +17,13 @@ use hyper::body::Body;
 use kv_api::encoded::{Encoded, LONGEST_BYTES, too_long};
 use kv_api::error::{ApiError, Detailed, Unlisted};
 use kv_api::txn;
+use kv_overload::{Charge, Kind, call_bytes, convert};
 use kv_runtime::task::{Boxed, boxed};
 use prost::{DecodeError, Message};
 use tonic::{Code, Status};
 
 use super::head::ENCODING;
 use crate::Remote;
-use crate::flow::{Charge, Kind, call_bytes, convert};
 
 /// Size of a message's prefix: one byte for the compression flag, four for the length.
 pub const PREFIX: usize = 5;

@@ -3,8 +3,8 @@
 use std::vec;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use kv_overload::Charge;
 
-use crate::flow::Charge;
 use crate::rpc::message::BUFFERED_FRAME_BYTES;
 
 /// Pieces of this size or larger are shared. Copying a smaller piece is cheaper than tracking it separately.

@@ -5,8 +5,8 @@ use kv_api::etcdserverpb::watch_create_request::FilterType;
 use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 use kv_api::mvccpb::Event;
 use kv_api::mvccpb::event::EventType;
-use kv_net::rpc::outbox::Outbox;
-use kv_net::rpc::watch_frame::{Events, Frame, header};
+use kv_streams::outbox::Outbox;
+use kv_streams::watch_frame::{Events, Frame, header};
 use prost::encoding::message;
 
 /// Larger responses are split if the watcher asked for fragments. The size is etcd's: its 1.5 MiB request limit plus

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use kv_client::Client;
 use kv_metrics as metrics;
-use kv_net::flow::Account;
+use kv_overload::Account;
 use kv_runtime::task;
 use kv_runtime::task::Task;
 use parking_lot::Mutex;

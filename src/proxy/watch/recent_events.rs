@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use kv_api::etcdserverpb::WatchResponse;
-use kv_net::flow::{Account, Charge, Kind};
+use kv_overload::{Account, Charge, Kind};
 
 use super::batch::{Batch, revision};
 
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn buffers_stay_within_the_budget_for_events() {
-        let [account] = kv_net::testing::accounts(10 << 20);
+        let [account] = kv_overload::testing::accounts(10 << 20);
         let mut buffers: Vec<_> = (0..100).map(|_| RecentEvents::new(1, &account)).collect();
         for recent in &mut buffers {
             recent.push(response(1, &[1], KEPT_BYTES));

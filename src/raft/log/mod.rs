@@ -23,7 +23,7 @@ use futures_util::{Stream, TryStreamExt, stream};
 use kv_api::kvpb;
 use kv_base::Fault;
 use kv_metrics as metrics;
-use kv_net::flow::BUDGET;
+use kv_overload::BUDGET;
 use kv_runtime::blocking::blocking_if;
 use kv_state::machine::{Command, command};
 use kv_storage::wal::{Done, Position, Recovered, Wal};

@@ -11,7 +11,7 @@ use kv_api::etcdserverpb::{AlarmRequest, AlarmType};
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{MemberChange, Proposal};
 use kv_metrics as metrics;
-use kv_net::flow::{Charge, Kind};
+use kv_overload::{Charge, Kind};
 use kv_state::auth::Caller;
 use kv_state::machine::{Command, Machine, Reply, Unfilled, command, follow};
 use openraft::impls::OneshotResponder;

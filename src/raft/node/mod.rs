@@ -26,7 +26,7 @@ use kv_api::kvpb::Introduction;
 #[cfg(test)]
 use kv_api::kvpb::{LogId, MemberChange};
 use kv_base::Fault;
-use kv_net::flow::Account;
+use kv_overload::Account;
 use kv_runtime::blocking::blocking;
 use kv_runtime::clock::Clock;
 use kv_runtime::supervisor::{Group, Supervisor, Tasks};

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kv_api::kvpb::{Ping, SnapshotPart};
 use kv_metrics as metrics;
-use kv_net::flow::BUDGET;
+use kv_overload::BUDGET;
 use kv_runtime::blocking::blocking;
 use kv_state::machine::snapshot::Export;
 use kv_text as text;

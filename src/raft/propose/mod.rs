@@ -23,7 +23,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use kv_api::error::ApiError;
 use kv_api::kvpb;
-use kv_net::flow::{BUDGET, Charge, FairQueue};
+use kv_overload::{BUDGET, Charge, FairQueue};
 use kv_runtime::clock::Clock;
 use kv_state::machine::command;
 use kv_state::mvcc::Stored;

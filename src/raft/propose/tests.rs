@@ -4,8 +4,8 @@ use kv_api::error::Error;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use kv_api::kvpb::internal_raft_request::Command;
-use kv_net::flow::{Account, Kind};
-use kv_net::testing::accounts;
+use kv_overload::testing::accounts;
+use kv_overload::{Account, Kind};
 use kv_runtime::testing::schedules::explore;
 use kv_state::machine::Unfilled;
 

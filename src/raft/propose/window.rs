@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use kv_net::flow::BUDGET;
+use kv_overload::BUDGET;
 use tokio::time::Instant;
 
 use super::ENTRY_BYTES;

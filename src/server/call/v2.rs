@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use http::HeaderValue;
 use kv_net::Remote;
-use kv_net::flow::Account;
+use kv_overload::Account;
 use kv_state::auth::Secret;
 use kv_state::v2::store::auth_path;
 use serde::{Deserialize, Serialize};

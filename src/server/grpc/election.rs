@@ -91,7 +91,7 @@ fn leader_response(found: RangeResponse) -> LeaderResponse {
 #[cfg(test)]
 mod tests {
     use futures_util::StreamExt;
-    use kv_net::flow::Kind;
+    use kv_overload::Kind;
     use kv_runtime::testing::wait::until;
 
     use super::*;

@@ -7,10 +7,10 @@ use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::range_request::SortTarget;
 use kv_api::etcdserverpb::*;
-use kv_net::flow::{Charge, Kind, convert};
 use kv_net::rpc::Method;
 use kv_net::rpc::message::decode;
 use kv_net::{keyless_methods, stream_methods};
+use kv_overload::{Charge, Kind, convert};
 use kv_state::machine::{Command, Machine};
 use kv_state::mvcc;
 use kv_state::mvcc::Found;
@@ -204,8 +204,8 @@ pub(crate) async fn compact(
 mod tests {
 
     use futures_util::FutureExt;
-    use kv_net::flow::Kind;
-    use kv_net::testing::accounts;
+    use kv_overload::Kind;
+    use kv_overload::testing::accounts;
     use kv_state::auth::Who;
     use kv_storage::disk::RealDisk;
 

@@ -6,13 +6,14 @@ use futures_util::FutureExt;
 use http_body_util::BodyExt;
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::*;
-use kv_net::flow::{Kind, convert};
 use kv_net::rpc::shared_bytes::Data;
-use kv_net::rpc::{Inbound, Method, renewals};
+use kv_net::rpc::{Inbound, Method};
+use kv_overload::{Kind, convert};
 use kv_runtime::task::{boxed, spawn};
 use kv_state::auth::Who;
 use kv_state::lease::LeaseId;
 use kv_state::machine::{Command, command};
+use kv_streams::renewals;
 use tonic::Status;
 use tonic::codec::{EncodeBody, SingleMessageCompressionOverride};
 use tonic_prost::ProstEncoder;
@@ -168,7 +169,7 @@ impl Renewals {
 mod tests {
     use http_body_util::Full;
     use kv_net::rpc::{Encoding, Method, message};
-    use kv_net::testing::accounts;
+    use kv_overload::testing::accounts;
     use kv_runtime::testing::wait::until;
 
     use super::*;

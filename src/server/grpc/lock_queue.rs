@@ -25,13 +25,13 @@ use kv_api::etcdserverpb::{
 use kv_api::mvccpb::KeyValue;
 use kv_client::concurrency;
 use kv_client::concurrency::{Calls, Events, QueueEntry, compare, delete_if, put_if};
-use kv_net::flow::Account;
 use kv_net::rpc::shared_bytes::Joined;
-use kv_net::rpc::watch_frame;
+use kv_overload::Account;
 use kv_runtime::task;
 use kv_state::lease::LeaseId;
 use kv_state::machine::Command;
 use kv_state::mvcc::Event;
+use kv_streams::watch_frame;
 use parking_lot::MutexGuard;
 use prost::Message;
 use tokio::sync::oneshot;
@@ -435,7 +435,7 @@ impl LocalWatch {
 mod tests {
     use futures_util::FutureExt;
     use futures_util::future::join_all;
-    use kv_net::flow::Kind;
+    use kv_overload::Kind;
     use kv_runtime::testing::wait::until;
 
     use super::*;

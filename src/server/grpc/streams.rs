@@ -11,10 +11,13 @@ use http_body::Frame;
 use http_body_util::BodyExt;
 use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Unlisted};
-use kv_net::flow::{Charge, Kind, call_bytes};
+use kv_api::keyed_methods;
+use kv_api::keyless_methods;
+use kv_api::method::Shape;
+use kv_net::Remote;
 use kv_net::rpc::shared_bytes::Data;
-use kv_net::rpc::{Encoding, Inbound, Method, Shape, head, message};
-use kv_net::{Remote, keyed_methods, keyless_methods};
+use kv_net::rpc::{Encoding, Inbound, Method, head, message};
+use kv_overload::{Charge, Kind, call_bytes};
 use tonic::Status;
 
 use super::{Failure, Grpc, Result, decode, election, health, kv, lease, snapshot, watch};

@@ -15,14 +15,15 @@ use kv_api::error::Error;
 use kv_api::etcdserverpb::watch_request::RequestUnion;
 use kv_api::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use kv_metrics as metrics;
-use kv_net::flow::{Account, Charge, Kind};
-use kv_net::rpc::outbox::{BATCH_BYTES, Outbox};
 use kv_net::rpc::shared_bytes::Data;
-use kv_net::rpc::watch_frame::Frame;
-use kv_net::rpc::{Inbound, Method, request_bytes};
+use kv_net::rpc::{Inbound, Method};
+use kv_overload::{Account, Charge, Kind};
 use kv_runtime::task;
 use kv_state::auth::Who;
 use kv_store::{Store, WatchArrival};
+use kv_streams::outbox::{BATCH_BYTES, Outbox};
+use kv_streams::request_bytes;
+use kv_streams::watch_frame::Frame;
 use tokio::task::coop::unconstrained;
 use tokio::time::{Interval, MissedTickBehavior};
 use tonic::Status;
@@ -283,7 +284,7 @@ mod tests {
     use kv_api::etcdserverpb::PutRequest;
     use kv_net::Remote;
     use kv_net::rpc::{Encoding, Method, message};
-    use kv_net::testing::accounts;
+    use kv_overload::testing::accounts;
     use kv_state::auth::Caller;
     use kv_state::machine::Command;
     use tokio::sync::mpsc;
@@ -336,7 +337,7 @@ mod tests {
         };
         let sent = message::encode(&request, Encoding::Identity).expect("a frame");
         let body = Received::new(Full::new(Bytes::from(sent.repeat(count))), Method::Watch);
-        let remote = kv_net::testing::remote(memory);
+        let remote = kv_overload::testing::remote(memory);
         let inbound = Inbound::new(body, Encoding::Identity, 1 << 20, &remote);
         Arrivals::new(inbound, node, memory, node.arrival())
     }

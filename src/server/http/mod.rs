@@ -15,10 +15,10 @@ use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Versi
 use hyper::ext::ReasonPhrase;
 use kv_api::error::ApiError;
 use kv_api::release::VERSION;
-use kv_net::flow::Account;
 pub(crate) use kv_net::rpc::body::answer;
 use kv_net::rpc::head;
 use kv_net::{Remote, RequestBody, Service};
+use kv_overload::Account;
 
 use self::checks::Root;
 use self::gateway::Gateway;

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use kv_api::etcdserverpb::AlarmType;
 use kv_metrics as metrics;
-use kv_net::flow::{Account, Workers};
+use kv_overload::{Account, Workers};
 use kv_runtime::resource_usage;
 use parking_lot::Mutex;
 use serde_json::json;

@@ -11,8 +11,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::task::Wake;
 
-use kv_net::flow::FairQueue;
-use kv_net::rpc::outbox::Outbox;
+use kv_overload::FairQueue;
+use kv_streams::outbox::Outbox;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_net::rpc::watch_frame::Events;
 use kv_state::mvcc::Event;
+use kv_streams::watch_frame::Events;
 
 /// This many events are encoded or freed in about 2 ms.
 pub(crate) const EVENTS_PER_STEP: usize = 16_384;

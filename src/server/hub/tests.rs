@@ -9,9 +9,9 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::kvpb::LeaseExpireRequest;
 use kv_base::tables::{Table, View};
-use kv_net::flow::Kind;
 use kv_net::rpc::shared_bytes::Joined;
-use kv_net::testing::accounts;
+use kv_overload::Kind;
+use kv_overload::testing::accounts;
 use kv_raft::testing::Held;
 use kv_runtime::blocking::blocking;
 use kv_runtime::testing::wait::until;

@@ -9,11 +9,11 @@ use kv_api::KeyRange;
 use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_api::etcdserverpb::watch_create_request::FilterType;
 use kv_metrics as metrics;
-use kv_net::flow::Charge;
-use kv_net::rpc::outbox::Outbox;
-use kv_net::rpc::watch_frame::{Events, Frame};
+use kv_overload::Charge;
 use kv_state::auth::Who;
 use kv_state::mvcc::{Event, EventType};
+use kv_streams::outbox::Outbox;
+use kv_streams::watch_frame::{Events, Frame};
 
 /// Whether a watcher is synced, unsynced, or cancelled by a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use kv_api::error::{Error, Unlisted};
-use kv_net::flow::{Account, convert};
+use kv_overload::{Account, convert};
 use kv_state::auth::{Identity, Who};
 use kv_text::go;
 use parking_lot::Mutex;

@@ -10,7 +10,7 @@ use std::thread;
 
 use aws_lc_rs::digest;
 use kv_api::error::{Detailed, Error, Unlisted};
-use kv_net::flow::{Account, Workers};
+use kv_overload::{Account, Workers};
 use kv_state::auth::Secret;
 use parking_lot::Mutex;
 

@@ -10,7 +10,7 @@ use kv_api::release::VERSION;
 use kv_base::tables::Table;
 use kv_base::{Fault, disk_space, tables};
 use kv_metrics as metrics;
-use kv_net::flow::{Account, Workers};
+use kv_overload::{Account, Workers};
 use kv_raft::Node;
 use kv_state::machine::Machine;
 use kv_state::machine::snapshot::Walk;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kv_api::error::{ApiError, Error};
 use kv_base::tables::View;
 use kv_etcd_files::export::{Database, has_v2_data};
-use kv_net::flow::{Account, Charge, Workers};
+use kv_overload::{Account, Charge, Workers};
 use kv_runtime::blocking::blocking;
 use kv_runtime::task::{Task, spawn};
 use kv_state::auth::Who;

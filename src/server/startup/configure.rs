@@ -6,7 +6,6 @@ use std::path::Path;
 
 use kv_base::{Fault, os_text};
 use kv_cmdline::Voice;
-use kv_net::flow;
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::raw;
 use tracing::{info, warn};
@@ -94,7 +93,7 @@ pub(crate) fn configure(
 
 /// Builds the final configuration from the checked flags, this machine's memory and the contents of the data directory.
 fn complete(mut config: Config) -> Result<Configured, Fault> {
-    let limit = flow::set_limit(Some(config.memory_limit).filter(|bytes| *bytes > 0));
+    let limit = kv_overload::set_limit(Some(config.memory_limit).filter(|bytes| *bytes > 0));
     config.flags.cache_bytes = config.cache_bytes.min(limit / 4);
     let is_proxy = v2_proxy::is_wanted(&config)?;
     if !is_proxy {

@@ -172,7 +172,7 @@ async fn requests_are_measured_as_etcd_measures_them() {
 
 /// Returns true while large proposals are pending.
 fn has_long_proposals(node: &Store) -> bool {
-    node.account().used(flow::Kind::Requests) > 0
+    node.account().used(kv_overload::Kind::Requests) > 0
 }
 
 #[tokio::test]
@@ -233,8 +233,8 @@ async fn put_does_not_wait_for_the_transactions_of_another_client() {
         assert!((&mut call).now_or_never().is_none());
         calls.push(call);
     }
-    let [client] = kv_net::testing::accounts(1 << 20);
-    let mut memory = client.charge(flow::Kind::Responses);
+    let [client] = kv_overload::testing::accounts(1 << 20);
+    let mut memory = client.charge(kv_overload::Kind::Responses);
     let written = node.propose_for(put("k", "w"), Caller::default(), &mut memory);
     let Ok(Reply::Put(written)) = written.await else {
         panic!("the put has failed");
@@ -259,7 +259,7 @@ async fn other_tasks_run_while_many_ranges_are_read() {
         };
         let start = |_| RangeScan::start(&node.machine().store, &range).expect("readable");
         let scans = (0..ranges).map(start).collect();
-        let mut memory = node.account().charge(flow::Kind::Responses);
+        let mut memory = node.account().charge(kv_overload::Kind::Responses);
         node.read_ranges(scans, &mut memory).await
     };
     assert!(read(10).now_or_never().is_some());
@@ -282,7 +282,7 @@ async fn few_reads_of_a_connection_run_before_another_task() {
     };
     let read = async || {
         let scan = RangeScan::start(&node.machine().store, &range).expect("readable");
-        let mut memory = node.account().charge(flow::Kind::Responses);
+        let mut memory = node.account().charge(kv_overload::Kind::Responses);
         node.read_ranges(vec![scan], &mut memory).await
     };
     let mut reads: Vec<_> = (0..READS).map(|_| Box::pin(read())).collect();
@@ -314,10 +314,10 @@ async fn only_long_responses_to_writes_wait_for_memory() {
         ..TxnRequest::default()
     });
     node.propose(puts, Caller::default()).await.expect("stored");
-    let [client, other] = kv_net::testing::accounts(1 << 20);
-    let mut others = other.charge(flow::Kind::Responses);
+    let [client, other] = kv_overload::testing::accounts(1 << 20);
+    let mut others = other.charge(kv_overload::Kind::Responses);
     others.set(2 << 20);
-    let unread = client.charge(flow::Kind::Responses).unsent(64 << 10);
+    let unread = client.charge(kv_overload::Kind::Responses).unsent(64 << 10);
     let (node, client) = (&node, &client);
     let delete = |key: &str, range_end: &str| {
         let delete = Command::DeleteRange(DeleteRangeRequest {
@@ -326,7 +326,7 @@ async fn only_long_responses_to_writes_wait_for_memory() {
             prev_kv: true,
         });
         Box::pin(async move {
-            let mut memory = client.charge(flow::Kind::Responses);
+            let mut memory = client.charge(kv_overload::Kind::Responses);
             node.propose_for(delete, Caller::default(), &mut memory)
                 .await
         })
@@ -440,7 +440,7 @@ async fn transactions_are_charged_with_their_decoded_size_while_they_are_queued(
     });
     let mut proposed = Box::pin(node.propose(txn, Caller::default()));
     assert!((&mut proposed).now_or_never().is_none());
-    let charged = node.account().used(flow::Kind::Requests);
+    let charged = node.account().used(kv_overload::Kind::Requests);
     assert!(charged > 900 * size_of::<RequestOp>());
     proposed.await.expect("applied");
     node.shutdown().await;
@@ -475,7 +475,7 @@ async fn responses_without_capacity_fail_and_the_write_is_applied() {
             ..Default::default()
         })),
     };
-    let [client] = kv_net::testing::accounts(10 << 20);
+    let [client] = kv_overload::testing::accounts(10 << 20);
     let update = async |value: &str, ranges: usize| {
         let mut success = vec![range.clone(); ranges];
         success.push(put_op("k", value));
@@ -483,7 +483,7 @@ async fn responses_without_capacity_fail_and_the_write_is_applied() {
             success,
             ..Default::default()
         });
-        let mut memory = client.charge(flow::Kind::Responses);
+        let mut memory = client.charge(kv_overload::Kind::Responses);
         node.propose_for(txn, Caller::default(), &mut memory).await
     };
     let refused = update("new", 100).await.expect_err("there is no capacity");

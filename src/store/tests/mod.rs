@@ -19,7 +19,6 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::kvpb;
 use kv_api::kvpb::peer_request::Ask;
-use kv_net::flow;
 use kv_raft::testing::Held;
 use kv_raft::testing::cluster::*;
 use kv_raft::{Environment, LeaseService, Options};

@@ -10,10 +10,11 @@ use bytes::Bytes;
 use kv_api::error::{ApiError, DUPLICATE_WATCH, Detailed, reason};
 use kv_api::etcdserverpb::watch_request::RequestUnion;
 use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
-use kv_net::flow::Charge;
-use kv_net::rpc::outbox::Outbox;
-use kv_net::rpc::watch_frame::Frame;
-use kv_net::rpc::{WatchIds, charge_watch};
+use kv_overload::Charge;
+use kv_streams::WatchIds;
+use kv_streams::charge_watch;
+use kv_streams::outbox::Outbox;
+use kv_streams::watch_frame::Frame;
 use tonic::Status;
 
 use super::batch::{Batch, revision};

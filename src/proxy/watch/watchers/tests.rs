@@ -3,7 +3,7 @@
 use kv_api::etcdserverpb::{WatchCancelRequest, WatchProgressRequest};
 use kv_api::mvccpb::{Event, KeyValue};
 use kv_client::{Client, Config};
-use kv_net::rpc::outbox::MAX_FRAMES;
+use kv_streams::outbox::MAX_FRAMES;
 
 use super::super::batch::tests::take;
 use super::*;
@@ -14,7 +14,7 @@ const NOW: i64 = 5;
 async fn empty_watchers() -> Watchers {
     let client = Client::connect(Config::new(["127.0.0.1:1"])).await;
     let hub = Hub::new(client.expect("connecting without a login cannot fail"));
-    let [account] = kv_net::testing::accounts(100 << 20);
+    let [account] = kv_overload::testing::accounts(100 << 20);
     Watchers::new(hub, Caller::default(), Outbox::new(account), Arc::default())
 }
 
@@ -166,9 +166,9 @@ async fn watch_over_the_limit_is_rejected_in_request_order() {
 
 #[tokio::test]
 async fn a_create_request_without_memory_is_dropped_and_rejected_in_order() {
-    use kv_net::flow::Kind;
+    use kv_overload::Kind;
     let mut watchers = empty_watchers().await;
-    let [memory] = kv_net::testing::accounts(1 << 20);
+    let [memory] = kv_overload::testing::accounts(1 << 20);
     watchers.outbox = Outbox::new(memory.clone());
     for key_bytes in [1, 1 << 20] {
         watchers.request(RequestUnion::CreateRequest(WatchCreateRequest {

@@ -11,8 +11,8 @@ use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use kv_api::error::Unlisted;
-use kv_net::flow::{Account, Charge, Kind};
 use kv_net::rpc::shared_bytes::Data;
+use kv_overload::{Account, Charge, Kind};
 use tonic::Status;
 
 use crate::body::Body;
@@ -93,7 +93,7 @@ pub(crate) fn streamed(first: Data, rest: Texts) -> Body {
 mod tests {
     use bytes::Buf;
     use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
-    use kv_net::testing::accounts;
+    use kv_overload::testing::accounts;
 
     use super::*;
 

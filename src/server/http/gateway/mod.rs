@@ -19,11 +19,12 @@ use kv_api::encoded::Encoded;
 use kv_api::error::{Detailed, Unlisted};
 use kv_api::json;
 use kv_api::json::{Escape, MessageDescriptor};
-use kv_net::flow::{Account, Kind, convert};
+use kv_api::method::Shape;
 use kv_net::rpc::paths::Route;
 use kv_net::rpc::shared_bytes::Data;
-use kv_net::rpc::{Encoding, Shape, message, paths};
+use kv_net::rpc::{Encoding, message, paths};
 use kv_net::{Remote, RequestBody};
+use kv_overload::{Account, Kind, convert};
 use tonic::{Code, Status};
 
 use self::chunks::Chunks;

@@ -15,11 +15,11 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use kv_api::error::Unlisted;
 use kv_api::json;
 use kv_api::json::{Escape, MessageDescriptor};
+use kv_api::method::Shape;
 use kv_net::Remote;
-use kv_net::flow::Account;
-use kv_net::rpc::Shape;
 use kv_net::rpc::paths::Route;
 use kv_net::rpc::shared_bytes::Data;
+use kv_overload::Account;
 use tonic::{Code, Status};
 use tracing::debug;
 
@@ -173,7 +173,7 @@ mod tests {
     use kv_api::etcdserverpb::SnapshotResponse;
     use kv_net::rpc::Encoding;
     use kv_net::rpc::message::encode;
-    use kv_net::testing::accounts;
+    use kv_overload::testing::accounts;
 
     use super::*;
 

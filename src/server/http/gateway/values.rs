@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use kv_api::error::Detailed;
 use kv_api::json::Extent;
-use kv_net::flow::{Account, Charge};
+use kv_overload::{Account, Charge};
 use tonic::Status;
 
 use super::Input;
@@ -127,8 +127,8 @@ mod tests {
     use futures_util::{FutureExt, stream};
     use http_body::Frame;
     use http_body_util::StreamBody;
-    use kv_net::flow::Kind;
-    use kv_net::testing::accounts;
+    use kv_overload::Kind;
+    use kv_overload::testing::accounts;
 
     use super::*;
 

@@ -9,8 +9,8 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use kv_api::error::{ApiError, Error};
 use kv_api::kvpb::{V2Action, V2Event, V2Request};
-use kv_net::flow::{Account, Charge, Kind, SMALL_BYTES, convert};
 use kv_net::rpc::shared_bytes::Data;
+use kv_overload::{Account, Charge, Kind, SMALL_BYTES, convert};
 use kv_state::v2;
 use kv_state::v2::store::MAX_TTL_SECONDS;
 use kv_state::v2::watchers::WatchOptions;
@@ -388,7 +388,7 @@ fn page_of(event: &Arc<V2Event>) -> Bytes {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use kv_net::testing::accounts;
+    use kv_overload::testing::accounts;
 
     use super::*;
 

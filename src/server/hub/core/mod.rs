@@ -20,12 +20,13 @@ use kv_api::KeyRange;
 use kv_api::error::{ApiError, DUPLICATE_WATCH, EMPTY_RANGE, Unlisted, reason};
 use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use kv_metrics as metrics;
-use kv_net::flow::Charge;
-use kv_net::rpc::outbox::Outbox;
-use kv_net::rpc::watch_frame::Frame;
-use kv_net::rpc::{WatchIds, watch_frame};
+use kv_overload::Charge;
 use kv_state::auth::Who;
 use kv_state::mvcc::Event;
+use kv_streams::WatchIds;
+use kv_streams::outbox::Outbox;
+use kv_streams::watch_frame;
+use kv_streams::watch_frame::Frame;
 use slab::Slab;
 use tracing::warn;
 

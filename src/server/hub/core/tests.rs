@@ -6,9 +6,9 @@ use std::task::{Context, Poll, Waker};
 use futures_util::FutureExt;
 use kv_api::etcdserverpb::watch_create_request::FilterType;
 use kv_api::mvccpb::KeyValue;
-use kv_net::flow::{Account, Kind};
-use kv_net::rpc::charge_watch;
 use kv_net::rpc::shared_bytes::Joined;
+use kv_overload::{Account, Kind};
+use kv_streams::charge_watch;
 use prost::Message;
 
 use super::*;
@@ -48,7 +48,7 @@ struct Bench {
 
 impl Bench {
     fn new() -> Bench {
-        let [client] = kv_net::testing::accounts(16 << 30);
+        let [client] = kv_overload::testing::accounts(16 << 30);
         let outbox = Outbox::new(client);
         let mut core = Core::new(ResponseHeader::default(), 1 << 20, 1);
         core.open(1, outbox.clone());
@@ -419,7 +419,7 @@ fn a_large_deletion_is_sent_to_watchers_in_groups() {
 fn an_expensive_replay_delays_another_client_by_one_slice() {
     let mut bench = Bench::new();
     run(bench.core.fall_behind(9000));
-    let [greedy] = kv_net::testing::accounts(1 << 30);
+    let [greedy] = kv_overload::testing::accounts(1 << 30);
     for stream in 2..100 {
         bench.core.open(stream, Outbox::new(greedy.clone()));
         bench
@@ -459,7 +459,7 @@ fn streams_that_resume_together_share_their_slices() {
 #[tokio::test]
 async fn many_streams_of_one_connection_get_a_large_event_once() {
     let mut bench = Bench::new();
-    let [client] = kv_net::testing::accounts(10 << 20);
+    let [client] = kv_overload::testing::accounts(10 << 20);
     let outboxes = Vec::from_iter((0..250).map(|_| Outbox::new(client.clone())));
     for (stream, outbox) in (2..).zip(&outboxes) {
         bench.core.open(stream, outbox.clone());

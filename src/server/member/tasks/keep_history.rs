@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::AlarmType;
-use kv_net::flow::BUDGET;
+use kv_overload::BUDGET;
 use kv_text as text;
 use tokio::time::Instant;
 use tracing::{info, warn};

@@ -185,7 +185,7 @@ mod tests {
         LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
     };
     use kv_api::kvpb::{LeaseCheckpointRequest, Renewal, V2Request};
-    use kv_net::flow::Kind;
+    use kv_overload::Kind;
     use kv_raft::LeaseService;
     use kv_state::auth::{Caller, Who};
 

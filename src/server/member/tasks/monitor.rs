@@ -8,7 +8,6 @@ use kv_api::kvpb::{Attributes, ClusterMemberAttrSetRequest};
 use kv_api::release::VERSION;
 use kv_base::Uptime;
 use kv_metrics as metrics;
-use kv_net::flow;
 use kv_raft::Node;
 use kv_runtime::blocking::blocking;
 use kv_runtime::{process_memory, resource_usage};
@@ -114,7 +113,7 @@ pub(crate) async fn watch_files(stop: CancellationToken) {
 pub(crate) async fn watch_memory(node: Node, stop: CancellationToken) {
     let limit_cache = |percent| node.machine_mut().store.limit_cache(percent);
     let unflushed = || {
-        let kept = if flow::BUDGET.is_full() {
+        let kept = if kv_overload::BUDGET.is_full() {
             KEPT_TIME_IF_FULL
         } else {
             KEPT_TIME
@@ -124,7 +123,7 @@ pub(crate) async fn watch_memory(node: Node, stop: CancellationToken) {
         process_memory::reserve(expiry);
         node.tables().buffered() as usize
     };
-    stop.run_until_cancelled(flow::enforce(limit_cache, unflushed))
+    stop.run_until_cancelled(kv_overload::enforce(limit_cache, unflushed))
         .await;
 }
 

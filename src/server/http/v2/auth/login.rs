@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use http::header;
 use kv_net::Remote;
-use kv_net::flow::Account;
+use kv_overload::Account;
 
 use super::super::{BufferedRequest, passes_v3};
 use super::roles::Role;

@@ -13,7 +13,7 @@ use http::{Method, Response, StatusCode};
 use kv_api::error::ApiError;
 use kv_api::json;
 use kv_api::json::Escape;
-use kv_net::flow::Account;
+use kv_overload::Account;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;

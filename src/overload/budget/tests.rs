@@ -7,7 +7,7 @@ use kv_runtime::testing::schedules::explore;
 
 use super::Kind::*;
 use super::*;
-use crate::flow::Priority::Normal;
+use crate::Priority::Normal;
 use crate::testing::{account, accounts, budget, fill};
 
 const MIB: usize = 1 << 20;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::Remote;
-use crate::flow::{Account, Budget, Charge, Flow, Identity, Kind, Priority};
+use crate::{Account, Budget, Charge, Flow, Identity, Kind, Priority};
 
 /// Returns a separate budget with this capacity. Its limit is a quarter more.
 pub fn budget(capacity: usize) -> &'static Budget {

@@ -211,8 +211,8 @@ mod tests {
     use kv_runtime::testing::seed::test_seed;
 
     use super::*;
-    use crate::flow::Priority;
-    use crate::flow::Priority::*;
+    use crate::Priority;
+    use crate::Priority::*;
     use crate::testing::{account, budget};
 
     fn accounts<const N: usize>(flows: [(&str, Priority); N]) -> [Arc<Account>; N] {

@@ -263,7 +263,7 @@ impl Method {
 }
 
 /// Returns true if a service with this name exists.
-pub(super) fn is_service(name: &str) -> bool {
+pub fn is_service(name: &str) -> bool {
     let mut services = Method::ALL.iter().map(|method| method.service());
     services.any(|service| service == name)
 }
@@ -275,7 +275,7 @@ mod tests {
     /// The table must match the methods and streaming types in `proto/`.
     #[test]
     fn the_table_has_the_methods_of_the_declared_services() {
-        use kv_api::DESCRIPTORS;
+        use crate::DESCRIPTORS;
         let pool =
             prost_reflect::DescriptorPool::decode(DESCRIPTORS).expect("written by the build");
         let mut declared = 0;

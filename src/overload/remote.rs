@@ -5,11 +5,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use bytes::{Bytes, BytesMut};
+use http_body::Body;
+use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tracing::warn;
 
 use crate::connections::Slot;
-use crate::flow::{Account, BUDGET, Flow, Identity, Priority, Progress};
+use crate::{Account, BUDGET, Flow, Identity, Kind, Priority, Progress};
 
 pub struct Remote {
     pub address: String,
@@ -20,7 +23,7 @@ pub struct Remote {
     /// The user in the client's certificate, with `--client-cert-auth`. Empty if the certificate names no user.
     pub common_name: Option<String>,
     /// The account of ordinary calls without a user. It also pays for a request while that arrives.
-    pub(crate) anonymous: Arc<Account>,
+    pub anonymous: Arc<Account>,
     /// The account of the last call.
     pub(crate) current: ArcSwap<Account>,
     accounts: Mutex<BTreeMap<(Identity, Priority), Arc<Account>>>,
@@ -34,7 +37,7 @@ impl Remote {
         Remote::accepted(address, None)
     }
 
-    pub(crate) fn accepted(address: String, slot: Option<Arc<Slot>>) -> Arc<Remote> {
+    pub fn accepted(address: String, slot: Option<Arc<Slot>>) -> Arc<Remote> {
         Remote::build(address, false, None, slot)
     }
 
@@ -103,6 +106,22 @@ impl Remote {
         });
         self.current.store(account.clone());
         account.clone()
+    }
+
+    /// Reads a whole request body. Returns `None` if it breaks off, exceeds `most` bytes, or lacks memory.
+    pub async fn read(
+        &self,
+        mut body: impl Body<Data = Bytes> + Unpin,
+        most: usize,
+    ) -> Option<Bytes> {
+        let (mut bytes, mut charge) = (BytesMut::new(), self.account().charge(Kind::Requests));
+        while let Some(frame) = body.frame().await {
+            bytes.extend_from_slice(&frame.ok()?.into_data().unwrap_or_default());
+            if bytes.len() > most || charge.resize(bytes.len()).is_err() {
+                return None;
+            }
+        }
+        Some(charge.attach(bytes.freeze()))
     }
 
     /// Returns once the connection has to be closed, because its client does not read the memory that others lack.

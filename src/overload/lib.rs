@@ -15,10 +15,16 @@
 //! | the log | the proposer, in `kv_raft` | its part of an entry |
 //! | older events | the watch hub, in `kv_server` | the events that are read |
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod budget;
+pub mod connections;
 mod pressure;
 mod queue;
-pub(crate) mod turns;
+mod remote;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+mod turns;
 mod workers;
 
 use std::collections::BTreeMap;
@@ -36,6 +42,7 @@ pub use self::budget::{BUDGET, Budget, Charge, Kind, SMALL_BYTES, call_bytes};
 pub(crate) use self::budget::{Held, Progress};
 pub use self::pressure::{enforce, set_limit};
 pub use self::queue::FairQueue;
+pub use self::remote::Remote;
 pub use self::workers::{Workers, convert};
 
 /// At most this many range reads of an account are ready to run. A step takes up to 0.3 ms, so together they delay

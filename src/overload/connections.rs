@@ -9,7 +9,7 @@ use rustix::process::{Resource, getrlimit};
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::flow::BUDGET;
+use crate::BUDGET;
 
 /// The least number of file descriptors that connections must leave for files. The tables usually have 120 files open
 /// at 2 GiB, and 32 more for each further GiB. Gradual overwrites can double that, and so can an incoming snapshot.
@@ -25,15 +25,15 @@ const MANY_CONNECTIONS: usize = 256;
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Limits the rate of a log line.
-pub(crate) struct Seldom(Mutex<Option<Instant>>);
+pub struct Seldom(Mutex<Option<Instant>>);
 
 impl Seldom {
-    pub(crate) const fn new() -> Seldom {
+    pub const fn new() -> Seldom {
         Seldom(Mutex::new(None))
     }
 
     /// Returns true at most once in each [`WARNING_INTERVAL`].
-    pub(crate) fn is_due(&self) -> bool {
+    pub fn is_due(&self) -> bool {
         let mut last = self.0.lock();
         let is_due = last.is_none_or(|at| at.elapsed() > WARNING_INTERVAL);
         *last = is_due.then(Instant::now).or(*last);
@@ -51,11 +51,11 @@ pub fn connection_limit() -> usize {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Source {
+pub struct Source {
     /// `None` for a Unix socket.
-    pub(crate) ip: Option<IpAddr>,
-    /// See [`Settings::is_essential`](crate::Settings::is_essential).
-    pub(crate) is_essential: bool,
+    pub ip: Option<IpAddr>,
+    /// See `kv_net::Settings::is_essential`.
+    pub is_essential: bool,
 }
 
 struct Open {
@@ -85,11 +85,11 @@ impl Open {
 }
 
 /// Counts a connection as open until it is dropped.
-pub(crate) struct Slot(Source);
+pub struct Slot(Source);
 
 impl Slot {
     /// Returns `None` if the connection has to be closed.
-    pub(crate) fn open(source: Source, limit: usize) -> Option<Slot> {
+    pub fn open(source: Source, limit: usize) -> Option<Slot> {
         let mut open = OPEN.lock();
         if open.add(source, limit, BUDGET.is_nearly_full()) {
             return Some(Slot(source));

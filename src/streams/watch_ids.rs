@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use kv_api::etcdserverpb::WatchCreateRequest;
-
-use crate::flow::{Account, Charge, Kind};
+use kv_overload::{Account, Charge, Kind};
 
 /// The bytes of memory for a watcher without its key range: its slot, its ID and its entry in the index of keys.
 const WATCH_BYTES: usize = 512;
@@ -50,7 +49,7 @@ mod tests {
     /// A container of 512 MiB has a limit of 384 MiB. An idle member leaves 280 MiB of it to clients.
     #[test]
     fn a_lone_client_gets_120_000_watches_on_10_000_streams_in_512_mib() {
-        let [account] = crate::testing::accounts(280 << 20);
+        let [account] = kv_overload::testing::accounts(280 << 20);
         let streams = Vec::from_iter((0..10_000).map_while(|_| account.open_call(0).ok()));
         let request = WatchCreateRequest {
             key: vec![1; 100],

@@ -11,12 +11,11 @@ use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
 use http_body::Body;
 use kv_api::etcdserverpb::LeaseKeepAliveRequest;
+use kv_net::Failure;
+use kv_net::rpc::Inbound;
+use kv_overload::{Charge, Kind};
 use tokio::task::coop::unconstrained;
 use tonic::Status;
-
-use super::Inbound;
-use crate::flow::{Charge, Kind};
-use crate::http::Failure;
 
 /// The maximum number of IDs that one stream reads ahead. They take as much memory as a large request.
 const MAX_WAITING: usize = 1 << 18;
@@ -79,8 +78,9 @@ pub fn in_order<T, F: Future<Output = Result<T, Status>>>(
 mod tests {
     use std::future::pending;
 
+    use kv_overload::testing::accounts;
+
     use super::*;
-    use crate::testing::accounts;
 
     #[tokio::test(start_paused = true)]
     async fn ids_are_read_ahead_until_memory_is_short() {

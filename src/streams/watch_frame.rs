@@ -2,10 +2,9 @@
 
 use bytes::{BufMut, Bytes};
 use kv_api::etcdserverpb::{ResponseHeader, WatchResponse};
+use kv_net::rpc::shared_bytes::Joined;
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
-
-use super::shared_bytes::Joined;
 
 const HEADER_TAG: u8 = 1 << 3 | 2;
 const WATCH_ID_TAG: u8 = 2 << 3;

@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use bytes::BufMut;
 use kv_metrics as metrics;
+use kv_net::rpc::shared_bytes::{Data, Joined};
+use kv_overload::{Account, BUDGET, Charge, Kind, SMALL_BYTES};
 use kv_runtime::sync::Mutex;
 use kv_runtime::task::{Boxed, boxed};
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::shared_bytes::{Data, Joined};
 use super::watch_frame::Frame;
-use crate::flow::{Account, BUDGET, Charge, Kind, SMALL_BYTES};
 
 /// The queue is full at this many responses, or at `MAX_BYTES` bytes. A single response can have any size.
 pub const MAX_FRAMES: usize = 1024;
@@ -298,12 +298,12 @@ mod tests {
 
     use bytes::{Buf, Bytes};
     use kv_api::etcdserverpb::WatchResponse;
+    use kv_overload::testing::accounts;
     use kv_runtime::testing::schedules::explore;
     use prost::Message;
 
     use super::*;
-    use crate::rpc::watch_frame::Events;
-    use crate::testing::accounts;
+    use crate::watch_frame::Events;
 
     fn frame(id: i64, bytes: usize) -> Frame {
         Frame::events(Bytes::new(), id, Events::One(vec![7; bytes].into()))
