@@ -21,6 +21,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::write(out.join("json.bin"), compiler.encode_file_descriptor_set())?;
     compiler.open_files(OTHER_FILES)?;
     fs::write(out.join("kv.bin"), compiler.encode_file_descriptor_set())?;
+    // prost would name the field `peerURLs` `peer_ur_ls`. The descriptors above keep etcd's names for JSON.
+    let mut files = compiler.file_descriptor_set();
+    let messages = files
+        .file
+        .iter_mut()
+        .flat_map(|file| &mut file.message_type);
+    for field in messages.flat_map(|message| &mut message.field) {
+        field.name = Some(field.name().replace("URLs", "Urls"));
+    }
     tonic_prost_build::configure()
         .build_server(false)
         // kv has its own client. Tests use these as a second one.
@@ -32,6 +41,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         // Written by hand, because they nest deeper than generated code reads.
         .extern_path(".etcdserverpb.TxnRequest", "crate::txn::TxnRequest")
         .extern_path(".etcdserverpb.TxnResponse", "crate::txn::TxnResponse")
-        .compile_fds(compiler.file_descriptor_set())?;
+        .compile_fds(files)?;
     Ok(())
 }

@@ -177,7 +177,7 @@ async fn members(cluster: &Cluster, config: &Config) -> Vec<Member> {
     let inspected = cluster.members.iter().map(async |member| {
         let mut found = Member {
             name: cluster.name(member.id),
-            peer_url: member.peer_ur_ls.join(","),
+            peer_url: member.peer_urls.join(","),
             ..Member::default()
         };
         if let Some((node, status)) = cluster

@@ -220,7 +220,7 @@ impl Client {
         // Skip members without a name, which have not started yet, and learners, which reject most calls.
         let serving = members.members.into_iter();
         let serving = serving.filter(|member| !member.name.is_empty() && !member.is_learner);
-        let endpoints: Vec<String> = serving.flat_map(|member| member.client_ur_ls).collect();
+        let endpoints: Vec<String> = serving.flat_map(|member| member.client_urls).collect();
         if !endpoints.is_empty() {
             self.channel.set_endpoints(&endpoints);
         }

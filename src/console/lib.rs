@@ -38,7 +38,7 @@ use self::history::UndoProgress;
 
 type Result<T> = std::result::Result<T, Error>;
 
-pub(crate) const PATH: &str = "/console/";
+pub const PATH: &str = "/console/";
 
 /// The name and the content of each file in `page/`. The build script lists them.
 const FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/page.rs"));
@@ -55,7 +55,7 @@ const MAX_BODY_BYTES: usize = 4 << 20;
 /// A call that lists keys or revisions ends its page at about this many bytes.
 const CALL_BYTES: usize = 1 << 20;
 
-pub(crate) struct Console {
+pub struct Console {
     /// The secret that each call must present.
     token: String,
     config: Config,
@@ -95,7 +95,7 @@ impl kv_net::Service for Console {
 }
 
 impl Console {
-    pub(crate) fn new(token: String, config: Config, client: Client, is_writable: bool) -> Console {
+    pub fn new(token: String, config: Config, client: Client, is_writable: bool) -> Console {
         Console {
             token,
             config,
@@ -119,7 +119,7 @@ impl Console {
     }
 
     /// Samples the metrics of all members. Never returns.
-    pub(crate) async fn record_charts(&self) {
+    pub async fn record_charts(&self) {
         let mut list = MemberListResponse::default();
         loop {
             let next = tokio::time::sleep(SAMPLE_INTERVAL);
@@ -135,7 +135,7 @@ impl Console {
                 // URL. The endpoint may be a tunnel, and the client URL unreachable.
                 let url = match &self.config.endpoints[..] {
                     [given] if member.id == answering => given,
-                    _ => member.client_ur_ls.first()?,
+                    _ => member.client_urls.first()?,
                 };
                 Some((member.name.clone(), self.config.only(url).endpoint(url)))
             });

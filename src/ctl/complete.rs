@@ -94,7 +94,7 @@ async fn fetch(
         }
         "--endpoints" => {
             for member in client.cluster().list(members).await?.members {
-                let urls = member.client_ur_ls.iter();
+                let urls = member.client_urls.iter();
                 found.extend(urls.map(|url| Candidate::new(url, &member.name)));
             }
         }

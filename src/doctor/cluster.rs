@@ -156,12 +156,12 @@ impl Node {
     }
 
     /// Returns true if the metrics show that the server is kv.
-    pub(crate) fn is_kv(&self) -> bool {
+    pub fn is_kv(&self) -> bool {
         self.metrics.has_prefix("kv_")
     }
 
     /// Returns the name of the certificate that expires first, and its remaining days.
-    pub(crate) fn certificate_days(&self) -> Option<(String, f64)> {
+    pub fn certificate_days(&self) -> Option<(String, f64)> {
         let mut days = self
             .metrics
             .by_label("kv_tls_certificate_days_left", "file");
@@ -181,7 +181,7 @@ impl Node {
     }
 
     /// Returns the increase of a counter per second.
-    pub(crate) fn rate(&self, name: &str) -> Option<f64> {
+    pub fn rate(&self, name: &str) -> Option<f64> {
         Some((self.metrics.get(name)? - self.before.get(name)?) / SAMPLE_INTERVAL.as_secs_f64())
     }
 
@@ -275,7 +275,7 @@ async fn client_of(endpoint: &str, config: &Config) -> kv_client::Result<Client>
 
 /// Returns `config` with a token, so that its connections need not log in: each login costs the cluster a password hash
 /// and a log entry. Returns `config` unchanged if it has no user, or if the login fails.
-pub(crate) async fn logged_in(config: &Config) -> Config {
+pub async fn logged_in(config: &Config) -> Config {
     let client = connect(config).await.ok();
     Config {
         token: client
@@ -295,7 +295,7 @@ pub(crate) fn has_full_disk(status: &StatusResponse) -> bool {
 
 impl Cluster {
     /// Fetches the status of every member. Finds the members through the endpoints in `config`.
-    pub(crate) async fn fetch_status(config: &Config) -> Cluster {
+    pub async fn fetch_status(config: &Config) -> Cluster {
         Cluster::ask(config, false).await
     }
 
@@ -328,7 +328,7 @@ impl Cluster {
                 .iter()
                 .map(|endpoint| without_scheme(endpoint))
                 .collect();
-            let urls = members.iter().flat_map(|member| &member.client_ur_ls);
+            let urls = members.iter().flat_map(|member| &member.client_urls);
             let urls: BTreeSet<&String> = urls
                 .filter(|url| !given.contains(&without_scheme(url)))
                 .collect();
@@ -354,7 +354,7 @@ impl Cluster {
     }
 
     /// Fetches status, metrics, alarms, auth status and the dominant key prefix, and times a linearizable read.
-    pub(crate) async fn inspect(config: &Config) -> Cluster {
+    pub async fn inspect(config: &Config) -> Cluster {
         let (mut cluster, read, auth_enabled, heaviest) = tokio::join!(
             Cluster::sample(config),
             read(config),
@@ -368,7 +368,7 @@ impl Cluster {
     }
 
     /// Fetches the members' data hashes and the certificates. This is slow, because each member reads all of its data.
-    pub(crate) async fn compare(&mut self, config: &Config) {
+    pub async fn compare(&mut self, config: &Config) {
         let hashes = async {
             match self.comparable().count() {
                 0 | 1 => Vec::new(),
@@ -408,7 +408,7 @@ impl Cluster {
         let connected = tokio::time::timeout(SAMPLE_INTERVAL, config.dialer.connect(&plain, false));
         connected.await.ok()?.ok()?;
         let from_peer = async {
-            let url = Url::parse(self.owner(node)?.peer_ur_ls.first()?).ok()?;
+            let url = Url::parse(self.owner(node)?.peer_urls.first()?).ok()?;
             let page = config
                 .dialer
                 .get(&url.target(), "/members", SAMPLE_INTERVAL)
@@ -466,7 +466,7 @@ impl Cluster {
             return Vec::new();
         }
         let inspected = self.members.iter().map(async |member| {
-            let url = Url::parse(member.peer_ur_ls.first()?).ok()?;
+            let url = Url::parse(member.peer_urls.first()?).ok()?;
             let target = Some(url.target()).filter(|target| target.is_secure)?;
             let inspected = config.dialer.inspect(&target);
             let inspected = tokio::time::timeout(SAMPLE_INTERVAL, inspected).await;
@@ -486,7 +486,7 @@ impl Cluster {
         let members = self.members.iter();
         let members = members.filter(|member| !self.runs_kv() || self.is_cut_off(member));
         let peers = members.map(async |member| {
-            let reason = peer_objection(&config.dialer, &member.peer_ur_ls).await??;
+            let reason = peer_objection(&config.dialer, &member.peer_urls).await??;
             let name = self.name(member.id);
             Some((format!("the peer certificate of {name}"), reason))
         });
@@ -505,7 +505,7 @@ impl Cluster {
 
     /// Marks the endpoints from `--endpoints` that a member also advertises.
     fn mark_advertised(&mut self) {
-        let advertised_urls = self.members.iter().flat_map(|member| &member.client_ur_ls);
+        let advertised_urls = self.members.iter().flat_map(|member| &member.client_urls);
         let advertised_urls: BTreeSet<String> =
             advertised_urls.map(|url| without_scheme(url)).collect();
         for node in &mut self.nodes {
@@ -524,7 +524,7 @@ impl Cluster {
 
     /// Returns true if a member does not know the auth token. A member forgets simple tokens when it restarts, and when
     /// they are not used on that member for `--auth-token-ttl`.
-    pub(crate) fn rejects_token(&self) -> bool {
+    pub fn rejects_token(&self) -> bool {
         let rejected = Some(ApiError::InvalidAuthToken);
         self.nodes.iter().any(|node| node.refusal == rejected)
     }
@@ -561,10 +561,10 @@ impl Cluster {
     }
 
     /// Returns the member that advertises the node's endpoint.
-    pub(crate) fn owner(&self, node: &Node) -> Option<&Member> {
+    pub fn owner(&self, node: &Node) -> Option<&Member> {
         let endpoint = without_scheme(&node.endpoint);
         self.members.iter().find(|member| {
-            let mut urls = member.client_ur_ls.iter();
+            let mut urls = member.client_urls.iter();
             urls.any(|url| without_scheme(url) == endpoint)
         })
     }
@@ -599,7 +599,7 @@ impl Cluster {
     }
 
     /// Returns the highest revision that any server reports.
-    pub(crate) fn revision(&self) -> i64 {
+    pub fn revision(&self) -> i64 {
         let revisions = self.running().filter_map(Node::revision);
         revisions.max().unwrap_or_default()
     }
@@ -617,12 +617,12 @@ impl Cluster {
         let member = self.members.iter().find(|member| member.id == id);
         match member {
             Some(member) if !member.name.is_empty() => member.name.clone(),
-            Some(member) if !member.peer_ur_ls.is_empty() => member.peer_ur_ls.join(","),
+            Some(member) if !member.peer_urls.is_empty() => member.peer_urls.join(","),
             _ => format!("{id:x}"),
         }
     }
 
-    pub(crate) fn name_of(&self, node: &Node) -> String {
+    pub fn name_of(&self, node: &Node) -> String {
         let id = node.id().or_else(|| Some(self.owner(node)?.id));
         id.map_or_else(|| node.endpoint.clone(), |id| self.name(id))
     }
@@ -683,7 +683,7 @@ pub(crate) fn own_certificate(config: &Config) -> Option<(String, Summary)> {
 }
 
 /// Checks that the server answers a read. "Permission denied" also shows that it works.
-pub(crate) async fn probe(client: &Client, serializable: bool) -> kv_client::Result<()> {
+pub async fn probe(client: &Client, serializable: bool) -> kv_client::Result<()> {
     let request = RangeRequest {
         serializable,
         ..RangeRequest::one("health")

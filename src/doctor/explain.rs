@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_LISTED_LEASES: usize = 5;
 
 /// Adds diagnostics from the cluster to a failure. Returns it unchanged if the query fails or times out.
-pub(crate) async fn explain(failure: Failure, config: Config) -> Failure {
+pub async fn explain(failure: Failure, config: Config) -> Failure {
     let message = failure.message.clone().unwrap_or_default();
     if message.contains("remote error: tls: ")
         && let Some((path, certificate)) = own_certificate(&config)
@@ -146,7 +146,7 @@ fn members(cluster: &Cluster) -> String {
         .filter(|member| !cluster.answers(member))
         .map(|member| {
             let name = cluster.name(member.id);
-            let urls = member.client_ur_ls.join(", ");
+            let urls = member.client_urls.join(", ");
             let state = if urls.is_empty() {
                 "has never started".into()
             } else {

@@ -375,8 +375,8 @@ fn member_json(member: &Member) -> Value {
 fn snap_file(cluster: &Cluster, start: &SnapshotMetadata) -> Vec<u8> {
     let members = cluster.members().map(|member| {
         let path = format!("/0/members/{:x}", member.id);
-        let raft = json!({"isLearner": member.is_learner, "peerURLs": member.peer_ur_ls});
-        let attributes = json!({"clientURLs": member.client_ur_ls, "name": member.name});
+        let raft = json!({"isLearner": member.is_learner, "peerURLs": member.peer_urls});
+        let attributes = json!({"clientURLs": member.client_urls, "name": member.name});
         let files = [("raftAttributes", raft), ("attributes", attributes)];
         let files =
             files.map(|(name, value)| v2_file(&format!("{path}/{name}"), &value.to_string()));

@@ -145,10 +145,10 @@ impl From<&etcdserverpb::Member> for Member {
     fn from(member: &etcdserverpb::Member) -> Member {
         Member {
             id: member.id,
-            peer_urls: Some(member.peer_ur_ls.clone()),
+            peer_urls: Some(member.peer_urls.clone()),
             is_learner: member.is_learner,
             name: member.name.clone(),
-            client_urls: member.client_ur_ls.clone(),
+            client_urls: member.client_urls.clone(),
             is_promote: false,
         }
     }

@@ -122,7 +122,7 @@ impl Registry {
 fn member(name: &str, address: &str) -> Member {
     Member {
         name: name.into(),
-        client_ur_ls: vec![address.into()],
+        client_urls: vec![address.into()],
         ..Member::default()
     }
 }

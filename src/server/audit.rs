@@ -162,8 +162,8 @@ fn target(method: Method, message: &[u8]) -> Option<String> {
             let grant = AuthRoleRevokePermissionRequest::decode(message).ok()?;
             Some(format!("{} {}", grant.role, range(&grant.key, &grant.range_end)))
         }
-        Method::MemberAdd => of(message, |member: MemberAddRequest| member.peer_ur_ls.join(",")),
-        Method::MemberUpdate => of(message, |member: MemberUpdateRequest| format!("{:x} {}", member.id, member.peer_ur_ls.join(","))),
+        Method::MemberAdd => of(message, |member: MemberAddRequest| member.peer_urls.join(",")),
+        Method::MemberUpdate => of(message, |member: MemberUpdateRequest| format!("{:x} {}", member.id, member.peer_urls.join(","))),
         Method::MemberRemove => of(message, |member: MemberRemoveRequest| format!("{:x}", member.id)),
         Method::MemberPromote => of(message, |member: MemberPromoteRequest| format!("{:x}", member.id)),
         Method::Alarm => {

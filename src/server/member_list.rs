@@ -91,8 +91,8 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
     };
     let members = list.rows.into_iter().map(|row| Member {
         id: row.id,
-        peer_ur_ls: row.peer_urls,
-        client_ur_ls: row.client_urls,
+        peer_urls: row.peer_urls,
+        client_urls: row.client_urls,
         ..Member::default()
     });
     Reply::Clusters(vec![Roster {

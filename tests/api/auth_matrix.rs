@@ -367,7 +367,7 @@ fn rows(method: Method) -> Vec<Row> {
         }
         Method::MemberAdd => {
             let add = |is_learner| MemberAddRequest {
-                peer_ur_ls: urls(),
+                peer_urls: urls(),
                 is_learner,
             };
             vec![
@@ -382,7 +382,7 @@ fn rows(method: Method) -> Vec<Row> {
         Method::MemberUpdate => {
             let request = MemberUpdateRequest {
                 id: 1,
-                peer_ur_ls: urls(),
+                peer_urls: urls(),
             };
             vec![row(request, root()).with_outcome(Refused)]
         }

@@ -280,7 +280,7 @@ async fn keep_alive_continues_on_another_endpoint_if_a_learner_rejects_it() {
     let mut learner = Server::prepare_member(dir.path(), 1, &["--initial-cluster-state=existing"]);
     learner.add_flag(initial_cluster([&voters[0], &learner]));
     let addition = MemberAddRequest {
-        peer_ur_ls: vec![learner.peer_url()],
+        peer_urls: vec![learner.peer_url()],
         is_learner: true,
     };
     let mut members = ClusterClient::new(voters[0].channel());

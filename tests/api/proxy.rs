@@ -63,7 +63,7 @@ async fn forwards_unary_and_streaming_calls() {
     // MemberList returns the proxy's address, so that clients that sync their endpoints keep using the proxy.
     let request = MemberListRequest::default();
     let members = client.cluster().list(request).await.expect("members");
-    assert_eq!(members.members[0].client_ur_ls, ["127.0.0.1:23790"]);
+    assert_eq!(members.members[0].client_urls, ["127.0.0.1:23790"]);
 }
 
 #[tokio::test]
@@ -342,7 +342,7 @@ async fn proxies_register_and_deregister_in_the_member_list() {
         let members = client.cluster().list(MemberListRequest::default()).await;
         let members = members.expect("members").members.into_iter();
         members
-            .flat_map(|member| member.client_ur_ls)
+            .flat_map(|member| member.client_urls)
             .collect::<Vec<_>>()
     };
     eventually("both", async || known().await == ["one:1", "two:2"]).await;

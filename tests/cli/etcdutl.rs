@@ -108,7 +108,7 @@ fn describe(data_dir: &Path) -> String {
     }
     let members = machine.member_list();
     let members = members.iter().map(|member| {
-        let urls = member.peer_ur_ls.join(",");
+        let urls = member.peer_urls.join(",");
         format!("  {:x} {} {urls}\n", member.id, member.name)
     });
     let applied = machine.applied().expect("an entry");

@@ -84,7 +84,7 @@ async fn assert_members(servers: &[Server]) {
         cluster.member_list(request).await
     });
     let members = list.await.into_inner().members.into_iter();
-    let mut listed = Vec::from_iter(members.flat_map(|member| member.peer_ur_ls));
+    let mut listed = Vec::from_iter(members.flat_map(|member| member.peer_urls));
     let mut wanted = Vec::from_iter(servers.iter().map(Server::peer_url));
     listed.sort();
     wanted.sort();

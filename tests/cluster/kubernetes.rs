@@ -170,7 +170,7 @@ async fn kubeadm_init_join_and_reset_work() {
         let client = client(&urls, &checker).await;
         let added = eventually("a learner", async || {
             let learner = MemberAddRequest {
-                peer_ur_ls: vec![pod.peer_url()],
+                peer_urls: vec![pod.peer_url()],
                 is_learner: true,
             };
             match client.cluster().add(learner).await {
@@ -191,7 +191,7 @@ async fn kubeadm_init_join_and_reset_work() {
             } else {
                 &member.name
             };
-            format!("{name}={}", member.peer_ur_ls[0])
+            format!("{name}={}", member.peer_urls[0])
         });
         let cluster = cluster.collect::<Vec<_>>().join(",");
         pod.start(&cluster, false);

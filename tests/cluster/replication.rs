@@ -327,7 +327,7 @@ async fn removal_right_after_a_failure_is_rejected_if_it_would_cost_the_quorum()
         // The cluster accepts a learner only after all members have been connected for a while.
         let mut cluster = ClusterClient::new(servers[0].channel());
         let learner = MemberAddRequest {
-            peer_ur_ls: vec!["http://127.0.0.1:1".into()],
+            peer_urls: vec!["http://127.0.0.1:1".into()],
             is_learner: true,
         };
         let add = async || cluster.member_add(learner.clone()).await;

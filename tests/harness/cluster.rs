@@ -72,7 +72,7 @@ pub async fn added(dir: &TempDir, servers: &[Server], flags: &[&str]) -> Server 
     let mut late = Server::prepare_member(dir.path(), servers.len(), &flags);
     late.add_flag(initial_cluster(servers.iter().chain([&late])));
     let addition = MemberAddRequest {
-        peer_ur_ls: vec![late.peer_url()],
+        peer_urls: vec![late.peer_url()],
         is_learner: false,
     };
     // Retry: the addition is rejected until the members have been connected for a while.

@@ -260,7 +260,7 @@ impl World {
                 return Some(());
             }
             let add = MemberAddRequest {
-                peer_ur_ls: vec![url.clone()],
+                peer_urls: vec![url.clone()],
                 is_learner: false,
             };
             let path = "/etcdserverpb.Cluster/MemberAdd";
@@ -298,7 +298,7 @@ impl World {
         let members = list.members.into_iter();
         Some(
             members
-                .map(|mut member| (member.id, member.peer_ur_ls.remove(0)))
+                .map(|mut member| (member.id, member.peer_urls.remove(0)))
                 .collect(),
         )
     }

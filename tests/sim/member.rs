@@ -414,7 +414,7 @@ impl Server {
         asked.query_local(|machine| {
             let is_own = |member: &&etcdserverpb::Member| {
                 member
-                    .peer_ur_ls
+                    .peer_urls
                     .iter()
                     .any(|url| host(url) == Some(self.address))
             };
@@ -427,13 +427,13 @@ impl Server {
                     member_id: own.id,
                     ..asked.identity()
                 },
-                has_run: !own.client_ur_ls.is_empty(),
+                has_run: !own.client_urls.is_empty(),
                 removed: machine.cluster.removed().collect(),
                 dispensable: voters > (voters + usize::from(!own.is_learner)) / 2,
                 members: machine
                     .cluster
                     .members()
-                    .map(|member| (member.id, member.peer_ur_ls.clone()))
+                    .map(|member| (member.id, member.peer_urls.clone()))
                     .collect(),
             })
         })

@@ -49,7 +49,7 @@ async fn change(context: &ClientContext, client: &Client, rng: &mut Rng) -> Opti
                 records.last_host
             });
             let add = MemberAddRequest {
-                peer_ur_ls: vec![member::url(host)],
+                peer_urls: vec![member::url(host)],
                 is_learner: rng.bool(),
             };
             let path = "/etcdserverpb.Cluster/MemberAdd";

@@ -91,7 +91,7 @@ pub(crate) async fn endpoints(
         ))
     })?;
     let members = members.members.into_iter();
-    let urls: Vec<_> = members.flat_map(|member| member.client_ur_ls).collect();
+    let urls: Vec<_> = members.flat_map(|member| member.client_urls).collect();
     context.trust_if_local(&urls);
     Ok(urls)
 }
@@ -439,7 +439,7 @@ impl Render for Status {
             ]
         };
         let silent = self.silent.iter().map(|endpoint| {
-            let name = self.name(|member| member.client_ur_ls.contains(endpoint));
+            let name = self.name(|member| member.client_urls.contains(endpoint));
             vec![name, endpoint.clone(), "no reply".into()]
         });
         let mut rows = Vec::from_iter(self.answers.iter().map(row).chain(silent));

@@ -116,7 +116,7 @@ impl Add {
         }
         let cluster = context.client().await?.cluster();
         let request = MemberAddRequest {
-            peer_ur_ls: urls(&self.peer_urls)?,
+            peer_urls: urls(&self.peer_urls)?,
             is_learner: self.learner,
         };
         let response = cluster.add(request).await?;
@@ -149,7 +149,7 @@ impl Update {
         let cluster = context.client().await?.cluster();
         let request = MemberUpdateRequest {
             id,
-            peer_ur_ls: urls(&self.peer_urls)?,
+            peer_urls: urls(&self.peer_urls)?,
         };
         let response = cluster.update(request).await?;
         let line = sentence(id, "updated in", &response.header);
@@ -244,7 +244,7 @@ fn sentence(id: u64, what: &str, header: &Option<ResponseHeader>) -> String {
 fn initial_cluster(members: &[MemberRecord], new: u64, name: &str) -> String {
     let members = members.iter().flat_map(|member| {
         let name = if member.id == new { name } else { &member.name };
-        let urls = member.peer_ur_ls.iter();
+        let urls = member.peer_urls.iter();
         urls.map(move |url| format!("{name}={url}"))
     });
     members.collect::<Vec<String>>().join(",")
@@ -260,8 +260,8 @@ fn cells(member: &MemberRecord) -> [String; 6] {
         format!("{:x}", member.id),
         status.to_string(),
         member.name.clone(),
-        member.peer_ur_ls.join(","),
-        member.client_ur_ls.join(","),
+        member.peer_urls.join(","),
+        member.client_urls.join(","),
         member.is_learner.to_string(),
     ]
 }
@@ -277,10 +277,10 @@ impl Render for MemberListResponse {
         for member in &self.members {
             page.id("ID", member.id);
             page.quoted("Name", &member.name);
-            for url in &member.peer_ur_ls {
+            for url in &member.peer_urls {
                 page.quoted("PeerURL", url);
             }
-            for url in &member.client_ur_ls {
+            for url in &member.client_urls {
                 page.quoted("ClientURL", url);
             }
             page.field("IsLearner", member.is_learner);

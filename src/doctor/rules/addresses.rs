@@ -235,8 +235,8 @@ pub(crate) fn local_address(cluster: &Cluster) -> Vec<Finding> {
     let (local, other): (Vec<&Member>, Vec<&Member>) = cluster
         .members
         .iter()
-        .filter(|member| !member.client_ur_ls.is_empty())
-        .partition(|member| member.client_ur_ls.iter().all(|url| is_local(url)));
+        .filter(|member| !member.client_urls.is_empty())
+        .partition(|member| member.client_urls.iter().all(|url| is_local(url)));
     if other.is_empty() {
         return Vec::new();
     }
@@ -247,10 +247,10 @@ pub(crate) fn local_address(cluster: &Cluster) -> Vec<Finding> {
                 "{} tells clients an address that only works on its own machine",
                 cluster.name(member.id)
             ),
-            member.client_ur_ls.join(", "),
+            member.client_urls.join(", "),
             format!(
                 "Start it with --advertise-client-urls={}://HOST:2379",
-                if is_plain(&member.client_ur_ls[0]) {
+                if is_plain(&member.client_urls[0]) {
                     "http"
                 } else {
                     "https"
@@ -271,7 +271,7 @@ fn plain_urls(cluster: &Cluster) -> Vec<&str> {
     let urls = cluster
         .members
         .iter()
-        .flat_map(|member| &member.client_ur_ls);
+        .flat_map(|member| &member.client_urls);
     urls.filter(|url| is_plain(url) && !is_local(url))
         .map(|url| &url[..])
         .collect()

@@ -44,7 +44,7 @@ pub(crate) fn never_started(cluster: &Cluster) -> Vec<Finding> {
             format!("Member {:x} has never started", member.id),
             format!(
                 "it has no name; its peer address is {}",
-                member.peer_ur_ls.join(", ")
+                member.peer_urls.join(", ")
             ),
             format!(
                 "Start it with --initial-cluster-state=existing, or remove it:  kv member remove {:x}",

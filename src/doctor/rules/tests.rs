@@ -19,8 +19,8 @@ fn healthy() -> Cluster {
     let member = |id: u64| Member {
         id,
         name: format!("m{id}"),
-        client_ur_ls: vec![format!("http://10.0.0.{id}:2379")],
-        peer_ur_ls: vec![format!("http://10.0.0.{id}:2380")],
+        client_urls: vec![format!("http://10.0.0.{id}:2379")],
+        peer_urls: vec![format!("http://10.0.0.{id}:2380")],
         ..Default::default()
     };
     let node = |id: u64| Node {
@@ -303,7 +303,7 @@ fn each_rule_detects_its_condition() {
             show(c, "", "kv_tls_certificate_days_left{side=\"client\"} 9\n");
         }),
         (&["wrong-address"], |c| {
-            c.members[0].client_ur_ls.push("http://wrong:1".into());
+            c.members[0].client_urls.push("http://wrong:1".into());
             c.nodes.push(Node {
                 endpoint: "http://wrong:1".into(),
                 advertised: true,
@@ -311,7 +311,7 @@ fn each_rule_detects_its_condition() {
             });
         }),
         (&["local-address"], |c| {
-            c.members[0].client_ur_ls = vec!["http://localhost:2379".into()];
+            c.members[0].client_urls = vec!["http://localhost:2379".into()];
         }),
         (&["slow-log"], |c| {
             slow(c, "etcd_disk_wal_fsync_duration_seconds");
@@ -463,7 +463,7 @@ fn fixes_that_delete_data_say_what_is_lost() {
 #[test]
 fn suggested_client_url_keeps_its_tls() {
     let mut cluster = healthy();
-    cluster.members[0].client_ur_ls = vec!["https://localhost:2379".into()];
+    cluster.members[0].client_urls = vec!["https://localhost:2379".into()];
     let fix = &addresses::local_address(&cluster)[0].fix;
     assert!(fix.ends_with("=https://HOST:2379"), "{fix}");
 }

@@ -219,7 +219,7 @@ fn describe(clusters: &[Roster]) -> String {
         let urls = roster
             .members
             .iter()
-            .flat_map(|member| member.peer_ur_ls.clone());
+            .flat_map(|member| member.peer_urls.clone());
         format!(
             "cluster {:x} with {}",
             roster.cluster_id,

@@ -247,8 +247,8 @@ impl Admission<'_> {
         let (initial, cluster_id) = (&self.options.initial, roster.cluster_id);
         let peer_urls = Vec::from_iter(initial.advertise_peer_urls.iter().map(Url::to_string));
         let former = roster.members.iter().find(|member| {
-            let has_run = !member.client_ur_ls.is_empty();
-            has_run && member.peer_ur_ls.iter().any(|url| peer_urls.contains(url))
+            let has_run = !member.client_urls.is_empty();
+            has_run && member.peer_urls.iter().any(|url| peer_urls.contains(url))
         });
         let own = Identity {
             cluster_id,
@@ -257,7 +257,7 @@ impl Admission<'_> {
         let members = roster
             .members
             .iter()
-            .map(|member| (member.id, member.peer_ur_ls.clone()));
+            .map(|member| (member.id, member.peer_urls.clone()));
         let newcomer = Arc::new(Newcomer::new(
             own,
             members,

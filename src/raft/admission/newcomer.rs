@@ -351,7 +351,7 @@ impl Newcomer {
             Ok(Answer::Greeting(greeting)) if greeting.known => Verdict::KnownMember,
             Ok(Answer::Greeting(greeting)) if greeting.bootstrapped => {
                 let members = greeting.members.into_iter();
-                let members = members.map(|member| (member.id, member.peer_ur_ls));
+                let members = members.map(|member| (member.id, member.peer_urls));
                 let cluster = Newcomer::new(self.own, members, self.connect.clone());
                 let begin = Change::Begin(self.own.member_id);
                 match cluster.request_admission(self.own, begin).await {

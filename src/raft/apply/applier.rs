@@ -360,7 +360,7 @@ impl Applier {
                     "cluster-id" = cluster,
                     "local-member-id" = own,
                     "added-peer-id" = id,
-                    "added-peer-peer-urls" = ?raw(member.peer_ur_ls.clone()),
+                    "added-peer-peer-urls" = ?raw(member.peer_urls.clone()),
                     "added-peer-is-learner" = member.is_learner,
                     "added member"
                 ),
@@ -370,11 +370,11 @@ impl Applier {
                     "promoted-member-id" = id,
                     "promote member"
                 ),
-                Some(old) if old.peer_ur_ls != member.peer_ur_ls => info!(
+                Some(old) if old.peer_urls != member.peer_urls => info!(
                     "cluster-id" = cluster,
                     "local-member-id" = own,
                     "updated-remote-peer-id" = id,
-                    "updated-remote-peer-urls" = ?raw(member.peer_ur_ls.clone()),
+                    "updated-remote-peer-urls" = ?raw(member.peer_urls.clone()),
                     "updated-remote-peer-is-learner" = member.is_learner,
                     "updated member"
                 ),
@@ -389,7 +389,7 @@ impl Applier {
                 "cluster-id" = cluster,
                 "local-member-id" = own,
                 "removed-remote-peer-id" = format!("{:x}", member.id),
-                "removed-remote-peer-urls" = ?raw(member.peer_ur_ls.clone()),
+                "removed-remote-peer-urls" = ?raw(member.peer_urls.clone()),
                 "removed-remote-peer-is-learner" = member.is_learner,
                 "removed member"
             );

@@ -60,7 +60,7 @@ impl MemberChanges {
         // Only one of its URLs has to answer, so all must be known.
         let is_known_address = former.is_some_and(|former| {
             let mut urls = join.peer_urls.iter();
-            urls.all(|url| former.peer_ur_ls.contains(url))
+            urls.all(|url| former.peer_urls.contains(url))
         });
         if !is_known_address && self.distrusts_peers(node) {
             return Err(Obstacle::Rejected(format!(
@@ -96,7 +96,7 @@ impl MemberChanges {
             "peer-urls" = join.peer_urls.join(","),
             "added-peer-id" = format!("{id:x}"),
             "removed-peer-id" = former.map(|former| format!("{:x}", former.id)),
-            "removed-peer-urls" = former.map(|former| former.peer_ur_ls.join(",")),
+            "removed-peer-urls" = former.map(|former| former.peer_urls.join(",")),
             "added a member that asked to join"
         );
         Ok(())
@@ -145,7 +145,7 @@ impl MemberChanges {
         Err(Obstacle::Wait(format!(
             "member {:?} at {} is replaced once it has been silent for {}",
             former.name,
-            former.peer_ur_ls.join(","),
+            former.peer_urls.join(","),
             format_duration(needed)
         )))
     }
@@ -226,7 +226,7 @@ fn predecessor<'c>(
         Some(old) if !old.name.is_empty() && old.name != join.name => {
             Err(Obstacle::Rejected(format!(
                 "the address {} is in use by member {:?}; advertise another one, or take that name to replace it",
-                old.peer_ur_ls.join(","),
+                old.peer_urls.join(","),
                 old.name
             )))
         }
@@ -234,13 +234,13 @@ fn predecessor<'c>(
             "the name {:?} is in use by the running member at {}; choose another --name, or stop that member to \
              replace it",
             join.name,
-            old.peer_ur_ls.join(",")
+            old.peer_urls.join(",")
         ))),
         former => Ok(former),
     }
 }
 
 fn shares_address(member: &Member, join: &Join) -> bool {
-    let mut urls = member.peer_ur_ls.iter();
+    let mut urls = member.peer_urls.iter();
     urls.any(|url| join.peer_urls.contains(url))
 }

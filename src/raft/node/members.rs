@@ -165,7 +165,7 @@ impl MemberChanges {
         let cluster = &machine.cluster;
         match &change.change {
             Some(Change::Add(request)) => {
-                let (urls, learner) = (&request.peer_ur_ls, request.is_learner);
+                let (urls, learner) = (&request.peer_urls, request.is_learner);
                 if is_strict {
                     check_strict_add(node, cluster, urls, learner, connected)?;
                 }
@@ -178,7 +178,7 @@ impl MemberChanges {
                 }
             }
             Some(Change::Update(request)) => {
-                cluster.check_update(request.id, &request.peer_ur_ls)?;
+                cluster.check_update(request.id, &request.peer_urls)?;
             }
             Some(Change::Promote(request)) => {
                 cluster.check_member(request.id)?;
@@ -400,7 +400,7 @@ pub(super) async fn append_change(node: &Node, change: &MemberChange) -> Result<
         .collect();
     match &change.change {
         Some(Change::Add(request)) => {
-            let mut peer_urls = request.peer_ur_ls.clone();
+            let mut peer_urls = request.peer_urls.clone();
             peer_urls.sort();
             let peer = Peer {
                 peer_urls,
@@ -420,7 +420,7 @@ pub(super) async fn append_change(node: &Node, change: &MemberChange) -> Result<
             let Some(mut peer) = nodes.remove(&request.id) else {
                 return Err(ApiError::MemberNotFound.into());
             };
-            peer.peer_urls = request.peer_ur_ls.clone();
+            peer.peer_urls = request.peer_urls.clone();
             return set_peer(node, request.id, peer).await;
         }
         Some(Change::Replace(id)) => {

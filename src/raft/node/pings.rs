@@ -111,7 +111,7 @@ impl Node {
             learn(*id, &peer.peer_urls);
         }
         for member in cluster.members() {
-            learn(member.id, &member.peer_ur_ls);
+            learn(member.id, &member.peer_urls);
         }
         others.remove(&own);
         others
@@ -145,7 +145,7 @@ impl Node {
         };
         let cluster = self.cluster();
         let name = |id: &u64| match cluster.member(*id) {
-            Some(member) => format!("{id:x} ({})", member.peer_ur_ls.join(",")),
+            Some(member) => format!("{id:x} ({})", member.peer_urls.join(",")),
             None => format!("{id:x}"),
         };
         let members: Vec<String> = foreign.iter().map(name).collect();

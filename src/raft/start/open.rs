@@ -129,7 +129,7 @@ impl Opened {
         }
         let peers = cluster.members().map(|member| {
             let peer = entry::Peer {
-                peer_urls: member.peer_ur_ls.clone(),
+                peer_urls: member.peer_urls.clone(),
                 name: member.name.clone(),
                 joins: false,
             };

@@ -327,7 +327,7 @@ async fn added_member_catches_up_becomes_voter_and_removes_the_founder() {
     }
     let add = |id, url: &str, is_learner| MemberChange {
         change: Some(Change::Add(MemberAddRequest {
-            peer_ur_ls: vec![url.into()],
+            peer_urls: vec![url.into()],
             is_learner,
         })),
         new_id: id,
@@ -420,7 +420,7 @@ async fn the_member_that_receives_a_change_decides_whether_to_be_strict() {
     until("the strict member leads", || nodes[0].is_leader()).await;
     let add = MemberChange {
         change: Some(Change::Add(MemberAddRequest {
-            peer_ur_ls: vec!["http://new:1".into()],
+            peer_urls: vec!["http://new:1".into()],
             is_learner: false,
         })),
         new_id: 77,
@@ -543,7 +543,7 @@ async fn member_behind_the_purged_log_gets_a_snapshot() {
     let mut seen = second.recent_changes().tip();
     let add = MemberChange {
         change: Some(Change::Add(MemberAddRequest {
-            peer_ur_ls: vec!["http://second:1".into()],
+            peer_urls: vec!["http://second:1".into()],
             is_learner: true,
         })),
         new_id: id,

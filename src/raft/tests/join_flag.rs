@@ -176,7 +176,7 @@ impl PeerPort for Host {
 fn members(node: &Node) -> String {
     let cluster = node.cluster();
     let mut members = Vec::from_iter(cluster.members().map(|member| {
-        let address = member.peer_ur_ls[0].trim_start_matches("http://");
+        let address = member.peer_urls[0].trim_start_matches("http://");
         format!("{}@{}", member.name, address.trim_end_matches(":1"))
     }));
     members.sort();
@@ -302,7 +302,7 @@ async fn open_peer_port_admits_only_known_addresses_if_clients_need_credentials(
 /// Adds a member as `member add` does.
 async fn add(leader: &Node, url: &str) {
     let request = MemberAddRequest {
-        peer_ur_ls: vec![url.into()],
+        peer_urls: vec![url.into()],
         is_learner: false,
     };
     let change = MemberChange {
@@ -391,7 +391,7 @@ async fn replacement_of_a_learner_stays_a_learner() {
     let net = simulated();
     let a = Host::new(&net, "a", "1").found().await;
     let request = MemberAddRequest {
-        peer_ur_ls: vec!["http://2:1".into()],
+        peer_urls: vec!["http://2:1".into()],
         is_learner: true,
     };
     let change = MemberChange {

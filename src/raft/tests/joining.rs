@@ -74,7 +74,7 @@ fn known(node: &Node, own: Identity) -> KnownMember {
     KnownMember {
         own,
         members: members
-            .map(|member| (member.id, member.peer_ur_ls))
+            .map(|member| (member.id, member.peer_urls))
             .collect(),
         has_run: node.cluster().has_started(own.member_id),
         removed: node.cluster().removed().collect(),
@@ -205,7 +205,7 @@ async fn member_that_lost_its_log_gets_a_new_id() {
 
     let members = nodes[0].machine().member_list();
     let number = members.iter().position(|member| member.id == own.member_id);
-    let number = members[number.expect("a member")].peer_ur_ls[0][8..9]
+    let number = members[number.expect("a member")].peer_urls[0][8..9]
         .parse()
         .expect("a number");
     let mut options = founder(&scratch, number, 3);
@@ -390,7 +390,7 @@ async fn change(node: &Node, change: Change, new_id: u64) {
 
 async fn add(node: &Node, new_id: u64) {
     let add = Change::Add(MemberAddRequest {
-        peer_ur_ls: vec!["http://new:1".into()],
+        peer_urls: vec!["http://new:1".into()],
         is_learner: false,
     });
     change(node, add, new_id).await;
@@ -499,7 +499,7 @@ async fn voter_votes_for_a_candidate_that_it_cannot_dial() {
     let moved = nodes.remove(0);
     let update = MemberUpdateRequest {
         id: moved.identity().member_id,
-        peer_ur_ls: vec!["http://new:1".into()],
+        peer_urls: vec!["http://new:1".into()],
     };
     change(&failing, Change::Update(update), 0).await;
     net.stop(failing).await;
@@ -651,7 +651,7 @@ async fn replaced_member_joins_again_with_its_old_data_directory() {
     let id = away.identity().member_id;
     let members = nodes[0].machine().member_list();
     let own = members.iter().find(|member| member.id == id);
-    let url = own.expect("a member").peer_ur_ls[0].clone();
+    let url = own.expect("a member").peer_urls[0].clone();
     let number = url[8..9].parse().expect("a number");
     let know_it = || nodes.iter().all(|node| node.peers().version(id).is_some());
     until("the peers know of the start", know_it).await;
@@ -660,7 +660,7 @@ async fn replaced_member_joins_again_with_its_old_data_directory() {
     let first = nodes[0].clone();
     let at_address = || {
         let members = first.machine().member_list();
-        let own = members.iter().find(|member| member.peer_ur_ls[0] == url);
+        let own = members.iter().find(|member| member.peer_urls[0] == url);
         Identity {
             member_id: own.expect("a member").id,
             ..first.identity()

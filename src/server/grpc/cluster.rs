@@ -47,10 +47,10 @@ async fn change(call: &Call, change: Change, new_id: u64) -> Result<Vec<Member>>
 }
 
 pub(crate) async fn add(call: &Call, mut request: MemberAddRequest) -> Result<MemberAddResponse> {
-    check_urls(&request.peer_ur_ls)?;
-    trim(&mut request.peer_ur_ls);
+    check_urls(&request.peer_urls)?;
+    trim(&mut request.peer_urls);
     let seconds = call.member.node.clock().wall_ms() / 1000;
-    let id = cluster::added_member_id(&request.peer_ur_ls, seconds);
+    let id = cluster::added_member_id(&request.peer_urls, seconds);
     let members = change(call, Change::Add(request), id).await?;
     Ok(MemberAddResponse {
         header: Some(call.member.header_at(0)),
@@ -72,8 +72,8 @@ pub(crate) async fn update(
     call: &Call,
     mut request: MemberUpdateRequest,
 ) -> Result<MemberUpdateResponse> {
-    trim(&mut request.peer_ur_ls);
-    if let Err(invalid) = check_urls(&request.peer_ur_ls) {
+    trim(&mut request.peer_urls);
+    if let Err(invalid) = check_urls(&request.peer_urls) {
         call.member.node.cluster().check_member(request.id)?;
         return Err(invalid.into());
     }

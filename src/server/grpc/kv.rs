@@ -7,9 +7,10 @@ use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::range_request::SortTarget;
 use kv_api::etcdserverpb::*;
+use kv_api::keyless_methods;
+use kv_api::stream_methods;
 use kv_net::rpc::Method;
 use kv_net::rpc::message::decode;
-use kv_net::{keyless_methods, stream_methods};
 use kv_overload::{Charge, Kind, convert};
 use kv_state::machine::{Command, Machine};
 use kv_state::mvcc;
@@ -31,7 +32,7 @@ pub(crate) fn check(call: &Call, method: Method, message: &[u8]) -> Result<()> {
         Method::Put => mvcc::check_put(&decode(message)?)?,
         Method::DeleteRange => mvcc::check_delete(&decode(message)?)?,
         Method::Txn => mvcc::txn::check(&decode(message)?, call.member.config.max_txn_ops)?,
-        Method::MemberAdd => check_urls(&decode::<MemberAddRequest>(message)?.peer_ur_ls)?,
+        Method::MemberAdd => check_urls(&decode::<MemberAddRequest>(message)?.peer_urls)?,
         Method::LeaseTimeToLive | Method::Origins | keyless_methods!() | stream_methods!() => {}
     }
     Ok(())

@@ -466,7 +466,7 @@ mod tests {
                     .expect("a single member commits without others");
             };
             let add = Change::Add(MemberAddRequest {
-                peer_ur_ls: vec!["http://gone:1".into()],
+                peer_urls: vec!["http://gone:1".into()],
                 is_learner: true,
             });
             change(add, 77).await;

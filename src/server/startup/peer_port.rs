@@ -44,7 +44,7 @@ impl<'a> Network<'a> {
     pub(super) fn with_peers_of(mut self, node: &Node) -> Network<'a> {
         let (cluster, own) = (node.cluster(), node.identity().member_id);
         let peers = cluster.members().filter(|peer| peer.id != own);
-        let urls = peers.flat_map(|peer| &peer.peer_ur_ls);
+        let urls = peers.flat_map(|peer| &peer.peer_urls);
         self.others.extend(urls.flat_map(|url| Url::parse(url)));
         self
     }
@@ -66,11 +66,11 @@ impl<'a> Network<'a> {
         let urls = Vec::from_iter(config.advertise_peer.iter().map(Url::to_string));
         let Some(own) = cluster
             .member(id)
-            .filter(|own| is_host_advertised && own.peer_ur_ls != urls)
+            .filter(|own| is_host_advertised && own.peer_urls != urls)
         else {
             return Ok(());
         };
-        let (old, new) = (own.peer_ur_ls.clone(), urls.clone());
+        let (old, new) = (own.peer_urls.clone(), urls.clone());
         if !blocking(move || resolve_all(&old, resolve).is_disjoint(&resolve_all(&new, resolve)))
             .await
         {
@@ -80,7 +80,7 @@ impl<'a> Network<'a> {
         if self.with_peers_of(node).find().await.is_ok() {
             return Ok(());
         }
-        let (old, new) = (own.peer_ur_ls.join(","), urls.join(","));
+        let (old, new) = (own.peer_urls.join(","), urls.join(","));
         Err(Fault::Misconfigured(format!(
             "the cluster knows this member at {old}, but --host and the TLS flags give {new}. Restore these flags, or \
              first run this against the running cluster:  kv member update {id:x} --peer-urls={new}"

@@ -207,7 +207,7 @@ impl Cluster {
                 name: node.name.clone(),
                 ..Member::default()
             });
-            member.peer_ur_ls = node.peer_urls.clone();
+            member.peer_urls = node.peer_urls.clone();
             member.is_learner = !votes(node.id) && !node.joins;
             self.put_member(batch, member);
         }
@@ -233,7 +233,7 @@ impl Cluster {
         if let Some(old) = self.members.get(&id) {
             let mut member = old.clone();
             member.name = name.to_string();
-            member.client_ur_ls = client_urls.to_vec();
+            member.client_urls = client_urls.to_vec();
             // Attributes from before the first incarnation were published to etcd.
             if self.record.incarnation != 0 {
                 self.started.insert(id);
@@ -329,7 +329,7 @@ impl Cluster {
 
     fn check_urls(&self, id: u64, peer_urls: &[String]) -> Result<(), ApiError> {
         let others = self.members.values().filter(|member| member.id != id);
-        let taken = |url: &String| others.clone().any(|other| other.peer_ur_ls.contains(url));
+        let taken = |url: &String| others.clone().any(|other| other.peer_urls.contains(url));
         if peer_urls.iter().any(taken) {
             return Err(ApiError::PeerURLExist);
         }

@@ -266,7 +266,7 @@ impl World {
         let mut new = BTreeSet::new();
         for node in self.members.values().filter_map(Member::node) {
             for member in node.query_local(|machine| machine.member_list()) {
-                let host = member.peer_ur_ls.iter().find_map(|url| member::host(url));
+                let host = member.peer_urls.iter().find_map(|url| member::host(url));
                 let host = host.expect("every member has an address");
                 if !self.known.contains(&host) {
                     new.insert(host);
@@ -403,8 +403,8 @@ impl World {
                     // Check on every node, because only the leader may know yet that the member is a voter.
                     let whole = begun && nodes.iter().all(|node| node.has_vote(member.id));
                     // A member that never published its client URLs may keep its ID after a data loss, without its vote.
-                    let known = !member.client_ur_ls.is_empty();
-                    known && (whole || member.peer_ur_ls.contains(&member::url(host)))
+                    let known = !member.client_urls.is_empty();
+                    known && (whole || member.peer_urls.contains(&member::url(host)))
                 })
         })
     }
@@ -441,7 +441,7 @@ impl World {
                 machine
                     .cluster
                     .members()
-                    .any(|member| member.peer_ur_ls.contains(&url))
+                    .any(|member| member.peer_urls.contains(&url))
             })
         })
     }
@@ -798,7 +798,7 @@ impl World {
             let (id, url) = (node.identity().member_id, member::url(server.address()));
             let is_listed = newest.query_local(|machine| {
                 let member = machine.cluster.member(id);
-                member.is_some_and(|member| member.peer_ur_ls.contains(&url))
+                member.is_some_and(|member| member.peer_urls.contains(&url))
             });
             is_listed.then_some(node)
         };

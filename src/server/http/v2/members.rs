@@ -28,7 +28,7 @@ pub(crate) fn machines(member: &Member, method: &Method) -> Response<Body> {
         return method_not_allowed("GET,HEAD");
     }
     let members = member.admin.members();
-    let urls = members.into_iter().flat_map(|member| member.client_ur_ls);
+    let urls = members.into_iter().flat_map(|member| member.client_urls);
     let mut urls: Vec<String> = urls.collect();
     urls.sort();
     answer(StatusCode::OK, TEXT, urls.join(", "))
@@ -66,7 +66,7 @@ pub(crate) async fn serve(
 
 fn print(member: &etcdserverpb::Member) -> String {
     let (id, name) = (format!("{:x}", member.id), json!(member.name));
-    let (peer, client) = (json!(member.peer_ur_ls), json!(member.client_ur_ls));
+    let (peer, client) = (json!(member.peer_urls), json!(member.client_urls));
     format!(r#"{{"id":"{id}","name":{name},"peerURLs":{peer},"clientURLs":{client}}}"#)
 }
 
@@ -157,13 +157,13 @@ async fn add(member: &Member, request: BufferedRequest) -> Result<Response<Body>
     let seconds = member.node.clock().wall_ms() / 1000;
     let id = cluster::added_member_id(&urls, seconds);
     let added = MemberAddRequest {
-        peer_ur_ls: urls.clone(),
+        peer_urls: urls.clone(),
         is_learner: false,
     };
     change(member, "", Change::Add(added), id).await?;
     let added = etcdserverpb::Member {
         id,
-        peer_ur_ls: urls,
+        peer_urls: urls,
         ..etcdserverpb::Member::default()
     };
     Ok(answer(StatusCode::CREATED, JSON, print(&added) + "\n"))
@@ -185,7 +185,7 @@ async fn update(
     let number = number(member, id)?;
     let update = MemberUpdateRequest {
         id: number,
-        peer_ur_ls: addresses(request)?,
+        peer_urls: addresses(request)?,
     };
     change(member, id, Change::Update(update), 0).await?;
     Ok(done())

@@ -45,7 +45,7 @@ async fn fetch_peer_hashes(member: &Member, revision: i64) -> Vec<(u64, Option<P
     let (peers, any_live) = member.node.query_local(|machine| {
         let others = machine.cluster.members().filter(|peer| peer.id != own);
         let peers: Vec<_> = others
-            .map(|peer| (peer.id, peer.peer_ur_ls.clone()))
+            .map(|peer| (peer.id, peer.peer_urls.clone()))
             .collect();
         (peers, machine.store.any_live(revision))
     });

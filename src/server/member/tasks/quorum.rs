@@ -92,7 +92,7 @@ impl Reachability {
                     name => name.to_string(),
                 };
                 let reached = voter.id == own || node.peers().is_active(voter.id);
-                (reached, format!("{name} ({})", voter.peer_ur_ls.join(",")))
+                (reached, format!("{name} ({})", voter.peer_urls.join(",")))
             });
             voters.partition(|(reached, _)| *reached)
         });

@@ -405,7 +405,7 @@ impl Session {
                 let members = member.machine.member_list();
                 let line = |m: &kv_api::etcdserverpb::Member| {
                     let (name, learner) = (&m.name, m.is_learner);
-                    let (peers, clients) = (m.peer_ur_ls.join(","), m.client_ur_ls.join(","));
+                    let (peers, clients) = (m.peer_urls.join(","), m.client_urls.join(","));
                     format!(
                         "{} name={name} peers={peers} clients={clients} learner={learner}\n",
                         m.id
