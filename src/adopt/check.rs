@@ -15,7 +15,7 @@ use kv_cmdline::{Failure, Voice, progress, terminal};
 use kv_ctl::Globals;
 use kv_doctor::peer_objection;
 use kv_etcd_files::database::{Contents, Database};
-use kv_etcd_files::directory::{Directory, Rules};
+use kv_etcd_files::directory::{EtcdDirectory, Rules};
 use kv_etcd_files::dirs::Dirs;
 use kv_etcd_files::{DATABASE, ambiguity, database, dirs, import};
 use kv_net::{Dialer, tls};
@@ -117,13 +117,13 @@ async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     drop(lock);
     dirs::check_target(dirs)?;
     let read = || {
-        let directory = Directory::read(&dirs.data, &dirs.etcd_wal(), Rules::default())?;
+        let directory = EtcdDirectory::read(&dirs.data, &dirs.etcd_wal(), Rules::default())?;
         ambiguity::check(&directory, is_running).map(|()| directory)
     };
     let retries = if is_running { ATTEMPTS - 1 } else { 0 };
     let mut directory = (0..retries).fold(read(), |last, _| last.or_else(|_| read()))?;
     directory.log.is_torn &= !is_running;
-    let Directory { database, log, .. } = &directory;
+    let EtcdDirectory { database, log, .. } = &directory;
     let contents = (!is_running).then(|| database.read(&mut |_, _| Ok(())));
     let contents = contents.transpose()?;
     let needed = import::needed_bytes(&directory, contents.as_ref());

@@ -6,7 +6,7 @@ use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmRequest, CompactionRequest, Member, MoveLeaderRequest};
 use kv_api::kvpb::RevisionAtRequest;
 use kv_client::{Client, Config};
-use kv_doctor::{Cluster, Node};
+use kv_doctor::{Cluster, MemberProbe};
 use serde_json::{Value, json};
 
 use super::access::check_login;
@@ -89,9 +89,11 @@ pub(crate) async fn list(call: &Call) -> Result<Value> {
 
 /// Describes a member and the state of its server (`node`) as JSON. `node` is `None` for a member that was never
 /// started. `member` is `None` if no server has returned the member list.
-fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&Node>) -> Value {
+fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&MemberProbe>) -> Value {
     let status = node.and_then(|node| node.status.as_ref());
-    let id = member.map(|member| member.id).or(node.and_then(Node::id));
+    let id = member
+        .map(|member| member.id)
+        .or(node.and_then(MemberProbe::id));
     let role = match status {
         None if node.is_some_and(|node| node.is_hidden) => "unknown",
         None => "unreachable",
@@ -133,7 +135,7 @@ fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&Node>) -> 
         "watchers": metric("etcd_debugging_mvcc_watcher_total"),
         "cpu": node.and_then(|node| node.rate("process_cpu_seconds_total")),
         "fsync_p99_ms": fsync.map(|seconds| seconds * 1000.0),
-        "certificate_days": node.and_then(Node::certificate_days).map(|(_, days)| days),
+        "certificate_days": node.and_then(MemberProbe::certificate_days).map(|(_, days)| days),
     })
 }
 

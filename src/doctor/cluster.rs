@@ -56,7 +56,7 @@ impl Silence {
 pub struct Cluster {
     /// The member list from the first server that answered.
     pub members: Vec<Member>,
-    pub nodes: Vec<Node>,
+    pub nodes: Vec<MemberProbe>,
     pub alarms: Vec<AlarmMember>,
     /// The latency of a linearizable read, or its error.
     pub read: Option<Result<Duration, String>>,
@@ -76,7 +76,7 @@ pub struct Cluster {
 
 /// One endpoint and the state of its server.
 #[derive(Debug, Default)]
-pub struct Node {
+pub struct MemberProbe {
     pub endpoint: String,
     /// True if a member has this endpoint among its client URLs. The endpoint need not be in `--endpoints`.
     pub advertised: bool,
@@ -102,7 +102,7 @@ pub struct Node {
     pub certificate: Option<Summary>,
 }
 
-impl Node {
+impl MemberProbe {
     pub fn id(&self) -> Option<u64> {
         let status = self.status.as_ref()?;
         Some(status.header.unwrap_or_default().member_id)
@@ -185,7 +185,7 @@ impl Node {
         Some((self.metrics.get(name)? - self.before.get(name)?) / SAMPLE_INTERVAL.as_secs_f64())
     }
 
-    async fn ask(self, config: &Config) -> Node {
+    async fn ask(self, config: &Config) -> MemberProbe {
         // Strip the endpoint from the message, because the report shows it separately.
         let cause = |error: kv_client::Error| match error {
             kv_client::Error::Refused(text) => match text.split_once(": ") {
@@ -212,7 +212,7 @@ impl Node {
             Ok(status) => (Some(status), (None, String::new())),
             Err(failure) => (None, failure),
         };
-        Node {
+        MemberProbe {
             status,
             silence: (problem == REFUSED).then_some(Silence::Refused),
             problem,
@@ -302,10 +302,10 @@ impl Cluster {
     /// Queries all members concurrently. If `measures` is true, also takes two samples of their metrics.
     async fn ask(config: &Config, measures: bool) -> Cluster {
         let ask = async |endpoint: String, advertised: bool| {
-            let node = Node {
+            let node = MemberProbe {
                 endpoint,
                 advertised,
-                ..Node::default()
+                ..MemberProbe::default()
             };
             let mut node = node.ask(config).await;
             if node.is_unexplained() {
@@ -397,7 +397,7 @@ impl Cluster {
 
     /// Returns why a server does not answer, if its process accepts connections. A member that starts serves its peer
     /// URL long before its client URL.
-    async fn find_cause(&self, node: &Node, config: &Config) -> Option<Silence> {
+    async fn find_cause(&self, node: &MemberProbe, config: &Config) -> Option<Silence> {
         if !node.is_unexplained() {
             return None;
         }
@@ -428,7 +428,7 @@ impl Cluster {
     }
 
     /// Returns the members that can hash their data. A learner rejects the request.
-    fn comparable(&self) -> impl Iterator<Item = (&Node, &StatusResponse)> {
+    fn comparable(&self) -> impl Iterator<Item = (&MemberProbe, &StatusResponse)> {
         self.alive().filter(|(_, status)| !status.is_learner)
     }
 
@@ -439,7 +439,7 @@ impl Cluster {
         let request = HashKvRequest {
             revision: revision.unwrap_or_default(),
         };
-        let hash = async |node: &Node| {
+        let hash = async |node: &MemberProbe| {
             let client = client_of(&node.endpoint, config).await?;
             let maintenance = client.with_timeout(Some(HASH_TIMEOUT)).maintenance();
             maintenance.hash_kv(request).await
@@ -477,7 +477,7 @@ impl Cluster {
 
     /// Returns true if a member that answers runs kv.
     pub fn runs_kv(&self) -> bool {
-        self.running().any(Node::is_kv)
+        self.running().any(MemberProbe::is_kv)
     }
 
     /// Returns the peer certificates that kv rejects, and the user's certificate if kv rejects it. Of kv's members,
@@ -514,7 +514,7 @@ impl Cluster {
     }
 
     /// Returns the servers that answered, once per member.
-    pub fn alive(&self) -> impl Iterator<Item = (&Node, &StatusResponse)> {
+    pub fn alive(&self) -> impl Iterator<Item = (&MemberProbe, &StatusResponse)> {
         let mut seen = BTreeSet::new();
         self.nodes.iter().filter_map(move |node| {
             let status = node.status.as_ref()?;
@@ -537,12 +537,12 @@ impl Cluster {
     }
 
     /// Returns the servers that have sent no status, but a reason in `/health`.
-    pub(crate) fn unhealthy(&self) -> impl Iterator<Item = &Node> {
+    pub(crate) fn unhealthy(&self) -> impl Iterator<Item = &MemberProbe> {
         self.nodes.iter().filter(|node| node.unhealthy.is_some())
     }
 
     /// Returns the servers that have sent their status or their health.
-    pub(crate) fn running(&self) -> impl Iterator<Item = &Node> {
+    pub(crate) fn running(&self) -> impl Iterator<Item = &MemberProbe> {
         self.alive().map(|(node, _)| node).chain(self.unhealthy())
     }
 
@@ -552,7 +552,7 @@ impl Cluster {
 
     /// Returns the endpoints that cannot be queried with the user's credentials, except those whose member has sent its
     /// status from another endpoint.
-    pub(crate) fn hidden(&self) -> impl Iterator<Item = &Node> {
+    pub(crate) fn hidden(&self) -> impl Iterator<Item = &MemberProbe> {
         let hidden = self.nodes.iter().filter(|node| node.is_hidden);
         hidden.filter(|node| {
             self.owner(node)
@@ -561,7 +561,7 @@ impl Cluster {
     }
 
     /// Returns the member that advertises the node's endpoint.
-    pub fn owner(&self, node: &Node) -> Option<&Member> {
+    pub fn owner(&self, node: &MemberProbe) -> Option<&Member> {
         let endpoint = without_scheme(&node.endpoint);
         self.members.iter().find(|member| {
             let mut urls = member.client_urls.iter();
@@ -600,7 +600,7 @@ impl Cluster {
 
     /// Returns the highest revision that any server reports.
     pub fn revision(&self) -> i64 {
-        let revisions = self.running().filter_map(Node::revision);
+        let revisions = self.running().filter_map(MemberProbe::revision);
         revisions.max().unwrap_or_default()
     }
 
@@ -622,7 +622,7 @@ impl Cluster {
         }
     }
 
-    pub fn name_of(&self, node: &Node) -> String {
+    pub fn name_of(&self, node: &MemberProbe) -> String {
         let id = node.id().or_else(|| Some(self.owner(node)?.id));
         id.map_or_else(|| node.endpoint.clone(), |id| self.name(id))
     }

@@ -11,7 +11,7 @@ mod rules;
 
 pub use archive::examine_archive;
 pub use cluster::{Cluster, peer_objection};
-pub use cluster::{Node, logged_in, probe};
+pub use cluster::{MemberProbe, logged_in, probe};
 pub use explain::explain;
 pub use load::Load;
 pub use rules::{Finding, Level, examine, to_json};

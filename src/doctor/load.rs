@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::cluster::{Node, SAMPLE_INTERVAL};
+use super::cluster::{MemberProbe, SAMPLE_INTERVAL};
 
 /// What one client has used with one priority.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub struct Load {
 
 impl Load {
     /// Returns the load of each active client, summed over `nodes`. The client with the most work comes first.
-    pub fn on<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Vec<Load> {
+    pub fn on<'a>(nodes: impl IntoIterator<Item = &'a MemberProbe>) -> Vec<Load> {
         const LABELS: [&str; 2] = ["client", "priority"];
         const COUNTERS: [&str; 4] = [
             "kv_client_calls_total",

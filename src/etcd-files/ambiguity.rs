@@ -20,7 +20,7 @@ use kv_state::lease::LeaseId;
 use kv_state::machine::command::Class;
 use kv_state::machine::{Command, Context, Machine, command};
 
-use super::directory::Directory;
+use super::directory::EtcdDirectory;
 
 const RELEASES_DIFFER: &str = "some releases of etcd accept this request, and others reject it";
 const ALARMS_INTERFERE: &str =
@@ -36,8 +36,8 @@ const EARLY_MEMBERS: &str =
 
 /// Fails if an entry of etcd's log that is not yet applied to its database has an unknown result. The keys of a running
 /// etcd cannot be read, so the check may then miss such an entry.
-pub fn check(directory: &Directory, is_running: bool) -> Result<()> {
-    let Directory { log, applied, .. } = directory;
+pub fn check(directory: &EtcdDirectory, is_running: bool) -> Result<()> {
+    let EtcdDirectory { log, applied, .. } = directory;
     if log.last_index == applied.index {
         return Ok(());
     }
@@ -70,7 +70,7 @@ pub fn check(directory: &Directory, is_running: bool) -> Result<()> {
 
 /// The state of users, roles, leases and alarms after the log entries that were checked so far.
 struct Trial<'a> {
-    directory: &'a Directory,
+    directory: &'a EtcdDirectory,
     /// A state machine that follows the changes of users, roles and alarms. It has no keys, and its leases stay as they
     /// are in etcd's database.
     machine: Machine,

@@ -30,7 +30,7 @@ use prost::Message;
 
 use super::bolt::read::{Bolt, Cursor};
 use super::members::Members;
-use super::messages::Member;
+use super::messages::MemberJson;
 use super::{RevisionKey, bucket, key};
 
 /// The newest version of etcd whose files are known.
@@ -243,7 +243,7 @@ impl Database {
                 self.raise(&request);
             }
             (bucket::MEMBERS, _) => {
-                let member: Member = serde_json::from_slice(&value).ok()?;
+                let member: MemberJson = serde_json::from_slice(&value).ok()?;
                 let id = id().filter(|id| *id == member.id)?;
                 self.members.current.insert(id, member);
             }

@@ -41,7 +41,7 @@ impl Default for Rules {
 }
 
 /// A data directory in which everything but the keys has been verified.
-pub struct Directory {
+pub struct EtcdDirectory {
     pub database: Database,
     pub log: Log,
     /// The position of the last log entry that was applied to the database.
@@ -60,9 +60,9 @@ pub struct Directory {
     rules: Rules,
 }
 
-impl Directory {
+impl EtcdDirectory {
     /// Reads etcd's database from `data_dir`, and its log from the directory `wal`.
-    pub fn read(data_dir: &Path, wal: &Path, rules: Rules) -> Result<Directory> {
+    pub fn read(data_dir: &Path, wal: &Path, rules: Rules) -> Result<EtcdDirectory> {
         let snap = data_dir.join(SNAP_DIR);
         let mut database = Database::open(&data_dir.join(DATABASE))?;
         let log = Log::read(wal)?;
@@ -84,7 +84,7 @@ impl Directory {
         let term = log.term_at(index)?;
         let (from, members, has_v2_keys) = earlier_members(&snap, &database, &log)?;
         let alarms = database.cluster.alarms(AlarmType::None.into());
-        let mut directory = Directory {
+        let mut directory = EtcdDirectory {
             has_alarms: database.cluster.has_alarms(),
             known_alarms: alarms
                 .iter()

@@ -366,7 +366,7 @@ fn pair(key: &[u8], value: impl AsRef<[u8]>) -> (Vec<u8>, Vec<u8>) {
 }
 
 fn member_json(member: &Member) -> Value {
-    let mut value = json!(messages::Member::from(member));
+    let mut value = json!(messages::MemberJson::from(member));
     value.sort_all_objects();
     value
 }

@@ -17,7 +17,7 @@ use kv_text::{format_duration, human_size};
 use tracing::{info, warn};
 
 use super::database::Contents;
-use super::directory::{Directory, Rules};
+use super::directory::{EtcdDirectory, Rules};
 use super::dirs::{Dirs, MARKER, OUTER_MARKER, check_target, lost_data};
 use super::{DATABASE, ambiguity, database, wal};
 
@@ -94,7 +94,7 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
     // Another process may have finished an import before the lock was taken.
     check_target(dirs)?;
     let start = Instant::now();
-    let directory = Directory::read(&dirs.data, &dirs.etcd_wal(), options.rules)?;
+    let directory = EtcdDirectory::read(&dirs.data, &dirs.etcd_wal(), options.rules)?;
     if directory.has_v2_keys && options.needs_v2 {
         return Err(Fault::CannotImport(format!(
             "{V2_WARNING}. Copy them from etcd with a v2 client, start kv once without --enable-v2, and write them again"
@@ -150,8 +150,8 @@ pub fn origin(database: &database::Database) -> String {
     })
 }
 
-fn announce(directory: &Directory, dirs: &Dirs) {
-    let Directory { database, log, .. } = directory;
+fn announce(directory: &EtcdDirectory, dirs: &Dirs) {
+    let EtcdDirectory { database, log, .. } = directory;
     report(&format!(
         "found the data of {} in {}: member {:x} of cluster {:x}, a database of {}, and {} later log entries. \
          Importing it into {}; etcd's files stay unchanged",
@@ -169,7 +169,7 @@ fn announce(directory: &Directory, dirs: &Dirs) {
 }
 
 /// Returns the warnings that an operator should read before the import of `directory`.
-pub fn warnings(directory: &Directory) -> Vec<String> {
+pub fn warnings(directory: &EtcdDirectory) -> Vec<String> {
     let torn = format!(
         "etcd's log ends with an incomplete write after entry {}, which is ignored. That is normal after a crash, but \
          not after a copy",
@@ -200,7 +200,7 @@ pub fn table_bytes(database: &database::Database, contents: Option<&Contents>) -
 }
 
 /// Estimates the disk space for the import of `directory`. Each log entry is stored again when it is applied.
-pub fn needed_bytes(directory: &Directory, contents: Option<&Contents>) -> u64 {
+pub fn needed_bytes(directory: &EtcdDirectory, contents: Option<&Contents>) -> u64 {
     table_bytes(&directory.database, contents) + 2 * directory.log_bytes
 }
 
@@ -225,8 +225,8 @@ pub fn check_space(dirs: &Dirs, needed: u64) -> Result<Option<u64>> {
 }
 
 /// Creates a complete member in `dirs`.
-fn write(directory: &Directory, dirs: &Dirs) -> Result<Contents> {
-    let Directory {
+fn write(directory: &EtcdDirectory, dirs: &Dirs) -> Result<Contents> {
+    let EtcdDirectory {
         database,
         log,
         applied,
@@ -257,7 +257,7 @@ fn write(directory: &Directory, dirs: &Dirs) -> Result<Contents> {
 }
 
 /// Returns the records that store the cluster's members and the last applied entry.
-fn last_records(directory: &Directory, contents: &Contents) -> Batch {
+fn last_records(directory: &EtcdDirectory, contents: &Contents) -> Batch {
     let (members, mut batch) = (&directory.members, Batch::default());
     let mut cluster = directory.database.cluster.clone();
     let removed = members.removed.iter().copied();

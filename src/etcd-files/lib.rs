@@ -45,7 +45,7 @@ pub mod bucket {
     pub(crate) const KEY: &[u8] = b"key";
     /// Maps a big-endian lease ID to a `kvpb::LeaseRecord`, which extends etcd's message.
     pub(crate) const LEASE: &[u8] = b"lease";
-    /// Maps a member ID, in hexadecimal without leading zeros, to a [`super::messages::Member`] as JSON.
+    /// Maps a member ID, in hexadecimal without leading zeros, to a [`super::messages::MemberJson`] as JSON.
     pub(crate) const MEMBERS: &[u8] = b"members";
     /// Maps the ID of each removed member, in hexadecimal without leading zeros, to the text `removed`.
     pub(crate) const MEMBERS_REMOVED: &[u8] = b"members_removed";

@@ -7,11 +7,11 @@ use kv_api::kvpb::{ClusterMemberAttrSetRequest, Membership};
 use prost::Message;
 use serde::Deserialize;
 
-use super::messages::{ConfChange, Member, SnapFile, Snapshot};
+use super::messages::{ConfChange, MemberJson, SnapFile, Snapshot};
 
 #[derive(Clone, Debug, Default)]
 pub struct Members {
-    pub current: BTreeMap<u64, Member>,
+    pub current: BTreeMap<u64, MemberJson>,
     pub removed: BTreeSet<u64>,
 }
 
@@ -56,9 +56,9 @@ impl Members {
         for &id in config.voters.iter().chain(&config.learners) {
             let part = |name| match root.at(&["0", "members", &format!("{id:x}"), name]) {
                 Some(node) => serde_json::from_str(&node.value).ok(),
-                None => Some(Member::default()),
+                None => Some(MemberJson::default()),
             };
-            let member = Member {
+            let member = MemberJson {
                 id,
                 peer_urls: part("raftAttributes")?.peer_urls,
                 is_learner: config.learners.contains(&id),
@@ -82,7 +82,7 @@ impl Members {
     pub(crate) fn change(
         &mut self,
         change: &ConfChange,
-        member: Member,
+        member: MemberJson,
         max_learners: usize,
     ) -> bool {
         let id = change.member_id;
@@ -101,7 +101,7 @@ impl Members {
             (ConfChange::ADD | ConfChange::ADD_LEARNER, None)
                 if !member.is_promote && is_new && is_free && has_capacity =>
             {
-                let member = Member {
+                let member = MemberJson {
                     id,
                     is_learner,
                     ..member
@@ -132,7 +132,7 @@ impl Members {
         let members = self.current.values();
         let voters = members.clone().filter(|member| !member.is_learner);
         let voters: Vec<u64> = voters.map(|member| member.id).collect();
-        let node = |member: &Member| Node {
+        let node = |member: &MemberJson| Node {
             id: member.id,
             peer_urls: member.peer_urls.clone().unwrap_or_default(),
             name: member.name.clone(),

@@ -80,13 +80,13 @@ pub struct ConfChange {
     pub kind: i32,
     #[prost(uint64, tag = "3")]
     pub member_id: u64,
-    /// The member that is added or updated: a [`Member`] as JSON. Empty for a removal.
+    /// The member that is added or updated: a [`MemberJson`] as JSON. Empty for a removal.
     #[prost(bytes = "vec", tag = "4")]
     pub context: Vec<u8>,
 }
 
 impl ConfChange {
-    /// Adds a voter, or promotes a learner if [`Member::is_promote`] is set.
+    /// Adds a voter, or promotes a learner if [`MemberJson::is_promote`] is set.
     pub(crate) const ADD: i32 = 0;
     pub(crate) const REMOVE: i32 = 1;
     pub(crate) const UPDATE: i32 = 2;
@@ -126,7 +126,7 @@ pub(crate) struct SnapshotMetadata {
 /// A value of the `members` bucket, and the context of a [`ConfChange`]. The v2 tree stores it in two parts.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Member {
+pub struct MemberJson {
     pub id: u64,
     #[serde(rename = "peerURLs")]
     pub peer_urls: Option<Vec<String>>,
@@ -141,9 +141,9 @@ pub struct Member {
     pub is_promote: bool,
 }
 
-impl From<&etcdserverpb::Member> for Member {
-    fn from(member: &etcdserverpb::Member) -> Member {
-        Member {
+impl From<&etcdserverpb::Member> for MemberJson {
+    fn from(member: &etcdserverpb::Member) -> MemberJson {
+        MemberJson {
             id: member.id,
             peer_urls: Some(member.peer_urls.clone()),
             is_learner: member.is_learner,

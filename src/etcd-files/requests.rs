@@ -5,7 +5,7 @@ use kv_state::machine::Command;
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 
-use super::messages::{ConfChange, Entry, Member};
+use super::messages::{ConfChange, Entry, MemberJson};
 
 /// The effect of one entry of etcd's log.
 pub(crate) enum Request {
@@ -13,7 +13,7 @@ pub(crate) enum Request {
     /// entry of a leader.
     Nothing,
     Command(RequestHeader, Command),
-    Members(ConfChange, Member),
+    Members(ConfChange, MemberJson),
     /// The entry writes a key of the v2 API.
     V2Key,
 }
@@ -42,7 +42,7 @@ impl Request {
         if entry.kind == Entry::CONF_CHANGE {
             let change = ConfChange::decode(data).ok()?;
             let member = match change.kind {
-                ConfChange::REMOVE => Member::default(),
+                ConfChange::REMOVE => MemberJson::default(),
                 _ => serde_json::from_slice(&change.context).ok()?,
             };
             return Some(Request::Members(change, member));
@@ -74,7 +74,7 @@ impl Request {
         let parts: Vec<&str> = path.split('/').collect();
         Some(match (&*request.method, &parts[..]) {
             ("PUT", ["", "0", "members", id, "attributes"]) => {
-                let member: Member = serde_json::from_slice(&request.value).ok()?;
+                let member: MemberJson = serde_json::from_slice(&request.value).ok()?;
                 let request = ClusterMemberAttrSetRequest {
                     member_id: u64::from_str_radix(id, 16).ok()?,
                     member_attributes: Some(Attributes {

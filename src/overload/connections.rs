@@ -25,6 +25,7 @@ const MANY_CONNECTIONS: usize = 256;
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Limits the rate of a log line.
+#[derive(Default)]
 pub struct Seldom(Mutex<Option<Instant>>);
 
 impl Seldom {

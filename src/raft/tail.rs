@@ -12,7 +12,7 @@ use kv_runtime::blocking::blocking;
 use kv_state::mvcc::Event;
 
 use super::apply::State;
-use super::apply::recent_changes::{Behind, Change};
+use super::apply::recent_changes::{AppliedChange, Behind};
 
 pub struct Tail {
     state: Arc<State>,
@@ -41,7 +41,7 @@ impl Tail {
     }
 
     /// Returns up to `limit` unread changes, without waiting.
-    pub fn read(&mut self, limit: usize) -> Result<Vec<Arc<Change>>, Behind> {
+    pub fn read(&mut self, limit: usize) -> Result<Vec<Arc<AppliedChange>>, Behind> {
         let changes = self.state.recent_changes.read(&mut self.revision, limit);
         self.state.recent_changes.keep_after(self.revision);
         changes

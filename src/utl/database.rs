@@ -36,7 +36,7 @@ pub(crate) fn stat(path: &Path) -> Result<(), Failure> {
 /// A database that is open for reading.
 pub enum Database {
     Saved(Saved),
-    Member(Member),
+    Member(MemberTables),
     Etcd(Box<EtcdFile>),
 }
 
@@ -52,7 +52,7 @@ impl Database {
         if let Some(dir) = dir
             && kv_storage::tables::exists(&RealDisk, dir)
         {
-            let member = Member::open(dir, timeout)?;
+            let member = MemberTables::open(dir, timeout)?;
             member.compare_with_log(dir);
             return Ok(Database::Member(member));
         }
@@ -185,22 +185,22 @@ pub(crate) fn read_failure(error: ReadError) -> Failure {
 }
 
 /// The tables of a stopped member. The directory lock prevents the member from starting.
-pub struct Member {
+pub struct MemberTables {
     pub(crate) tables: Tables,
     _lock: DirLock,
 }
 
-impl Member {
+impl MemberTables {
     /// Opens the tables in `data_dir`.
-    pub(crate) fn of(data_dir: &str, timeout: Duration) -> Result<Member, Failure> {
+    pub(crate) fn of(data_dir: &str, timeout: Duration) -> Result<MemberTables, Failure> {
         let (data_dir, _) = kv_etcd_files::dirs::own_dirs(Path::new(data_dir), None);
         let snap = data_dir.join("member/snap");
         stat(&snap.join("db"))?;
-        Member::open(&snap, timeout)
+        MemberTables::open(&snap, timeout)
     }
 
     /// Opens the tables in `snap`, a subdirectory of the member's directory.
-    fn open(snap: &Path, timeout: Duration) -> Result<Member, Failure> {
+    fn open(snap: &Path, timeout: Duration) -> Result<MemberTables, Failure> {
         let member = snap.parent().unwrap_or(snap);
         let lock = retry_while_in_use(timeout, || disk::lock_dir(member))?;
         let open = || {
@@ -209,7 +209,7 @@ impl Member {
             successor::recover(&RealDisk, snap)?;
             Tables::open_offline(snap)
         };
-        Ok(Member {
+        Ok(MemberTables {
             tables: open().map_err(Failure::error)?,
             _lock: lock,
         })

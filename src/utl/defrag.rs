@@ -9,7 +9,7 @@ use kv_text::{format_duration, human_size};
 use tracing::info;
 
 use super::Globals;
-use super::database::Member;
+use super::database::MemberTables;
 
 /// Defragment the data directory of a stopped member
 #[derive(Debug, Args)]
@@ -27,7 +27,7 @@ impl Defrag {
             Failure::error(format!("Failed to defragment etcd data[{dir}] ({reason})"))
         };
         let start = Instant::now();
-        let opened = Member::of(dir, globals.timeout);
+        let opened = MemberTables::of(dir, globals.timeout);
         let member = opened.map_err(|failure| Failure {
             exit: failure.exit,
             ..failed(failure.message.unwrap_or_default())

@@ -7,7 +7,7 @@ use clap::Args;
 use kv_api::etcdserverpb::AlarmType;
 use kv_cmdline::{Failure, OWN, progress};
 use kv_etcd_files::{dirs, export};
-use kv_raft::Stopped;
+use kv_raft::StoppedMember;
 use kv_state::machine::Machine;
 use kv_state::machine::command::DEFAULT_QUOTA_BYTES;
 use kv_text::{human_size, quote_for_shell};
@@ -64,7 +64,7 @@ impl Export {
         let wal_dir = Some(Path::new(&self.wal_dir)).filter(|_| !self.wal_dir.is_empty());
         let (data_dir, wal_dir) = dirs::own_dirs(Path::new(&self.data_dir), wal_dir);
         check_owner(&data_dir)?;
-        let open = || Stopped::open(&data_dir, wal_dir.as_deref());
+        let open = || StoppedMember::open(&data_dir, wal_dir.as_deref());
         let member = database::retry_while_in_use(globals.timeout, open)?;
         kv_cmdline::say(format_args!(
             "Member {:x} of cluster {:x}: the log ends at term {}, index {}.",

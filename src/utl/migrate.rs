@@ -9,7 +9,7 @@ use kv_state::cluster::Cluster;
 use tracing::info;
 
 use super::Globals;
-use super::database::Member;
+use super::database::MemberTables;
 
 /// The lowest version that etcd can migrate to.
 const LOWEST: Version = Version { major: 3, minor: 5 };
@@ -95,7 +95,7 @@ fn steps(current: Version, target: Version) -> Vec<String> {
 impl Migrate {
     pub(crate) fn run(self, globals: &Globals) -> Result<(), Failure> {
         let target = Version::target(&self.target_version)?;
-        let member = Member::of(&self.data_dir, globals.timeout)?;
+        let member = MemberTables::of(&self.data_dir, globals.timeout)?;
         let cluster = Cluster::restore(&member.tables).map_err(Failure::error)?;
         let known = cluster.version().rsplit_once('.');
         let current = known.and_then(|(version, _)| Version::parse(version));

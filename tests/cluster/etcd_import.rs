@@ -14,7 +14,7 @@ use kv_api::kvpb::{LogEntry, RequestHeader};
 use kv_base::Fault;
 use kv_base::tables::Write;
 use kv_etcd_files::database::Database;
-use kv_etcd_files::directory::{Directory, Rules};
+use kv_etcd_files::directory::{EtcdDirectory, Rules};
 use kv_state::machine;
 use kv_state::machine::{Context, Machine};
 
@@ -480,7 +480,7 @@ fn read(data: &Path) -> Result<Read, Fault> {
         bcrypt_cost: 4,
         ..Rules::default()
     };
-    let directory = Directory::read(data, &data.join("member/wal"), rules)?;
+    let directory = EtcdDirectory::read(data, &data.join("member/wal"), rules)?;
     let (mut records, mut log) = (Vec::new(), Vec::new());
     directory.database.read(&mut |batch, _| {
         records.extend(batch.writes);

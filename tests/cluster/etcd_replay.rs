@@ -8,7 +8,7 @@ use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::*;
 use kv_api::kvpb::{InternalRaftRequest, RequestHeader};
-use kv_etcd_files::directory::Directory;
+use kv_etcd_files::directory::EtcdDirectory;
 use kv_etcd_files::messages::{ConfChange, Entry, Record};
 use kv_etcd_files::wal;
 use kv_state::machine::{Command, Machine};
@@ -32,7 +32,8 @@ use Step::*;
 /// Appends `steps` to the log of the directory `late`, after one that clears its NOSPACE alarm. Authentication is on
 /// there, user3 may use the prefix `user3/`, and lease 11 has another key.
 fn append(data: &Path, steps: &[Step]) {
-    let directory = Directory::read(data, &data.join("member/wal"), Default::default()).unwrap();
+    let directory =
+        EtcdDirectory::read(data, &data.join("member/wal"), Default::default()).unwrap();
     let tables = directory.database.small_tables();
     let machine = Machine::restore(&tables, &Default::default()).unwrap();
     let (revision, term) = (machine.auth.revision(), directory.log.state.term);

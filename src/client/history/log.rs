@@ -47,7 +47,7 @@ impl Action {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
+pub struct KeyChange {
     pub key: Vec<u8>,
     pub action: Action,
     /// The size of the new value in bytes.
@@ -67,7 +67,7 @@ pub struct Revision {
     /// The longest prefix that all changed keys share.
     pub common_prefix: Vec<u8>,
     /// The revision's first changes, up to [`Filter::max_changes`]. The list is never empty.
-    pub changes: Vec<Change>,
+    pub changes: Vec<KeyChange>,
 }
 
 impl Revision {
@@ -76,7 +76,7 @@ impl Revision {
         let changes = self
             .changes
             .iter()
-            .map(|change| size_of::<Change>() + change.key.len());
+            .map(|change| size_of::<KeyChange>() + change.key.len());
         size_of::<Revision>() + self.common_prefix.len() + changes.sum::<usize>()
     }
 }
@@ -138,7 +138,7 @@ impl Filter {
             group.deleted += usize::from(!is_put);
             if group.changes.len() < self.max_changes.max(1) {
                 let (key, size) = (kv.key.to_vec(), kv.value.len());
-                group.changes.push(Change { key, action, size });
+                group.changes.push(KeyChange { key, action, size });
             }
             revisions.push(group);
         }

@@ -12,7 +12,7 @@ mod undo;
 pub use events::{Events, Wanted};
 use kv_api::error::ApiError;
 pub use kv_api::kvpb::Origin;
-pub use log::{Action, Change, Feed, Filter, Revision, Version, log, versions};
+pub use log::{Action, Feed, Filter, KeyChange, Revision, Version, log, versions};
 pub use origin::{Point, author, has_origins, now, origins, revision_at};
 pub(crate) use read::Bounds;
 pub use read::{Pages, bounds, read};

@@ -7,19 +7,19 @@ use kv_cmdline::advice;
 use kv_net::Url;
 
 use super::{Finding, Level, each, finding, list};
-use crate::cluster::{Cluster, Node, Silence, without_scheme};
+use crate::cluster::{Cluster, MemberProbe, Silence, without_scheme};
 
 /// The fix if a member did not get the user's password or token.
 pub(crate) const NAME_ALL_MEMBERS: &str = "Run kv doctor or kv console with all members in --endpoints. If the first one has TLS, all need TLS.";
 
 /// Returns the endpoints that did not answer, unless their member answered at another endpoint.
-fn silent(cluster: &Cluster) -> impl Iterator<Item = &Node> {
+fn silent(cluster: &Cluster) -> impl Iterator<Item = &MemberProbe> {
     let silent = cluster.nodes.iter().filter(|node| node.is_silent());
     silent.filter(|node| !node.is_hidden && !is_other_address(cluster, node))
 }
 
 /// Formats the errors of `nodes`: one line per distinct error, with the endpoints that it applies to.
-fn reasons(cluster: &Cluster, nodes: &[&Node]) -> String {
+fn reasons(cluster: &Cluster, nodes: &[&MemberProbe]) -> String {
     let mut reasons: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for node in nodes {
         let label = match cluster.owner(node) {
@@ -34,7 +34,7 @@ fn reasons(cluster: &Cluster, nodes: &[&Node]) -> String {
 }
 
 pub(crate) fn tls(cluster: &Cluster) -> Vec<Finding> {
-    let mut causes: Vec<(&advice::Tls, Vec<&Node>)> = Vec::new();
+    let mut causes: Vec<(&advice::Tls, Vec<&MemberProbe>)> = Vec::new();
     for node in silent(cluster) {
         let Some(cause) = advice::on_tls(&node.problem) else {
             continue;
@@ -44,7 +44,7 @@ pub(crate) fn tls(cluster: &Cluster) -> Vec<Finding> {
             None => causes.push((cause, vec![node])),
         }
     }
-    let report = |(cause, nodes): (&advice::Tls, Vec<&Node>)| {
+    let report = |(cause, nodes): (&advice::Tls, Vec<&MemberProbe>)| {
         let mut evidence = reasons(cluster, &nodes);
         let own = cluster.own_certificate.as_ref();
         if let Some(own) = own.filter(|_| evidence.contains("remote error")) {
@@ -58,11 +58,11 @@ pub(crate) fn tls(cluster: &Cluster) -> Vec<Finding> {
 pub(crate) fn unreachable(cluster: &Cluster) -> Vec<Finding> {
     let silent = silent(cluster).filter(|node| !node.refuses());
     let silent = silent.filter(|node| advice::on_tls(&node.problem).is_none());
-    let mut by_cause: BTreeMap<Option<Silence>, Vec<&Node>> = BTreeMap::new();
+    let mut by_cause: BTreeMap<Option<Silence>, Vec<&MemberProbe>> = BTreeMap::new();
     for node in silent {
         by_cause.entry(node.silence).or_default().push(node);
     }
-    let report = |nodes: Vec<&Node>| {
+    let report = |nodes: Vec<&MemberProbe>| {
         let fix = fix_of_silence(nodes[0]);
         let problem = match &Vec::from_iter(nodes.iter().map(|node| cluster.name_of(node)))[..] {
             [name] => format!("{name} does not answer"),
@@ -74,7 +74,7 @@ pub(crate) fn unreachable(cluster: &Cluster) -> Vec<Finding> {
     by_cause.into_values().map(report).collect()
 }
 
-fn fix_of_silence(node: &Node) -> String {
+fn fix_of_silence(node: &MemberProbe) -> String {
     const LOG: &str =
         "Find the last error of its log here:  docs/guides/members.md#if-a-member-does-not-start";
     match node.silence {
@@ -96,7 +96,7 @@ fn fix_of_silence(node: &Node) -> String {
 
 /// Reports the members that answer only at `/health`. Other rules name a lost quorum as the cause.
 pub(crate) fn unhealthy(cluster: &Cluster) -> Vec<Finding> {
-    let report = |node: &Node| {
+    let report = |node: &MemberProbe| {
         finding(
             Level::Broken,
             format!(
@@ -111,7 +111,7 @@ pub(crate) fn unhealthy(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub(crate) fn unknown_caller(cluster: &Cluster) -> Vec<Finding> {
-    let refusing: Vec<&Node> = silent(cluster).filter(|node| node.refuses()).collect();
+    let refusing: Vec<&MemberProbe> = silent(cluster).filter(|node| node.refuses()).collect();
     if refusing.is_empty() {
         return Vec::new();
     }
@@ -202,7 +202,7 @@ pub(crate) fn unsupported_certificate(cluster: &Cluster) -> Vec<Finding> {
 }
 
 /// Returns true if the member that advertises this failed endpoint answered at another one.
-fn is_other_address(cluster: &Cluster, node: &Node) -> bool {
+fn is_other_address(cluster: &Cluster, node: &MemberProbe) -> bool {
     let owner = cluster.owner(node);
     owner.is_some_and(|owner| cluster.answers(owner))
 }
@@ -211,7 +211,7 @@ pub(crate) fn wrong_address(cluster: &Cluster) -> Vec<Finding> {
     let silent = cluster.nodes.iter().filter(|node| node.is_silent());
     let silent = silent.filter(|node| node.advertised && !node.is_hidden);
     let silent = silent.filter(|node| is_other_address(cluster, node));
-    let report = |node: &Node| {
+    let report = |node: &MemberProbe| {
         finding(
             Level::Risk,
             format!(
@@ -324,7 +324,7 @@ pub(crate) fn certificate(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub(crate) fn client_certificate(cluster: &Cluster) -> Vec<Finding> {
-    let days = |node: &Node| {
+    let days = |node: &MemberProbe| {
         node.metrics
             .by_label("kv_tls_client_certificate_days_left", "name")
     };

@@ -9,7 +9,7 @@ use kv_text::human_size;
 
 use super::addresses::NAME_ALL_MEMBERS;
 use super::{Finding, Level, each, finding, list, rounded_duration};
-use crate::cluster::{Cluster, Node, age, has_full_disk};
+use crate::cluster::{Cluster, MemberProbe, age, has_full_disk};
 
 /// Part of each error with which a member reports damage.
 const DAMAGED: &str = "damaged data";
@@ -24,7 +24,7 @@ fn alarm(cluster: &Cluster, kind: AlarmType) -> Vec<String> {
 /// Returns a warning and, in a line of its own, the command that compacts all history.
 fn compaction(cluster: &Cluster) -> String {
     let revision = cluster.revision();
-    let compacted = |node: &Node| node.metrics.get("etcd_debugging_mvcc_compact_revision");
+    let compacted = |node: &MemberProbe| node.metrics.get("etcd_debugging_mvcc_compact_revision");
     if cluster
         .running()
         .any(|node| compacted(node) >= Some(revision as f64))
@@ -349,7 +349,7 @@ pub(crate) fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
 
 pub(crate) fn disk_full(cluster: &Cluster) -> Vec<Finding> {
     const FREE_BYTES_LOW: f64 = (1u64 << 30) as f64;
-    let report = |node: &Node| {
+    let report = |node: &MemberProbe| {
         let (name, free) = (
             cluster.name_of(node),
             node.metrics.get("kv_disk_free_bytes")?,

@@ -16,7 +16,7 @@ use std::time::Duration;
 use kv_api::etcdserverpb::StatusResponse;
 use serde_json::{Value, json};
 
-use super::cluster::{Cluster, Node};
+use super::cluster::{Cluster, MemberProbe};
 
 /// How urgent a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -160,7 +160,7 @@ pub fn to_json(cluster: &Cluster, findings: &[(&str, Finding)]) -> Value {
 /// Runs `test` for each member that answered, and collects the findings.
 fn each(
     cluster: &Cluster,
-    test: impl Fn(&Node, &StatusResponse, String) -> Option<Finding>,
+    test: impl Fn(&MemberProbe, &StatusResponse, String) -> Option<Finding>,
 ) -> Vec<Finding> {
     let alive = cluster.alive();
     alive

@@ -23,7 +23,7 @@ fn healthy() -> Cluster {
         peer_urls: vec![format!("http://10.0.0.{id}:2380")],
         ..Default::default()
     };
-    let node = |id: u64| Node {
+    let node = |id: u64| MemberProbe {
         endpoint: format!("10.0.0.{id}:2379"),
         advertised: true,
         status: Some(StatusResponse {
@@ -44,7 +44,7 @@ fn healthy() -> Cluster {
             db_size_quota: 2 << 30,
             ..Default::default()
         }),
-        ..Node::default()
+        ..MemberProbe::default()
     };
     Cluster {
         members: (1..=3).map(member).collect(),
@@ -142,10 +142,10 @@ fn endpoints_with_the_same_tls_error_are_one_finding() {
         ..Cluster::default()
     };
     cluster.nodes = ["https://a:1", "https://b:1"]
-        .map(|endpoint| Node {
+        .map(|endpoint| MemberProbe {
             endpoint: endpoint.into(),
             problem: "remote error: tls: expired certificate".into(),
-            ..Node::default()
+            ..MemberProbe::default()
         })
         .into();
     let findings = examine(&cluster);
@@ -304,10 +304,10 @@ fn each_rule_detects_its_condition() {
         }),
         (&["wrong-address"], |c| {
             c.members[0].client_urls.push("http://wrong:1".into());
-            c.nodes.push(Node {
+            c.nodes.push(MemberProbe {
                 endpoint: "http://wrong:1".into(),
                 advertised: true,
-                ..Node::default()
+                ..MemberProbe::default()
             });
         }),
         (&["local-address"], |c| {

@@ -40,7 +40,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 
 use super::install::Installer;
-use super::recent_changes::{Change, RecentChanges};
+use super::recent_changes::{AppliedChange, RecentChanges};
 use super::snapshot::Content;
 use super::waiters::{Waiter, Waiters};
 use super::{Applied, State, snapshot};
@@ -73,7 +73,7 @@ pub(crate) type Answer = (Waiter, Result<Unfilled, Error>);
 /// The work that remains after entries were applied and the store's lock was released.
 #[derive(Default)]
 struct Outcome {
-    changes: Vec<Change>,
+    changes: Vec<AppliedChange>,
     answers: Vec<Answer>,
     out_of_space: Vec<Option<Answer>>,
     /// True if at least one entry was applied.
@@ -330,7 +330,7 @@ impl Applier {
             let ranges = result.ranges;
             let reply = result.reply.map(|reply| Unfilled { reply, ranges });
             if !result.events.is_empty() {
-                outcome.changes.push(Change {
+                outcome.changes.push(AppliedChange {
                     index: context.index,
                     revision: result.revision,
                     at: context.now,

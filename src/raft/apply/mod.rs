@@ -22,7 +22,7 @@ use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 
 use self::hashes::StateHashes;
-use self::recent_changes::{Change, RecentChanges};
+use self::recent_changes::{AppliedChange, RecentChanges};
 
 /// The last applied log entry, and the store's revision after it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,8 +34,8 @@ pub struct Applied {
 
 impl Applied {
     /// Returns a placeholder change with this index and revision and no events. It marks where a new history begins.
-    fn as_change(self, at: Uptime) -> Change {
-        Change {
+    fn as_change(self, at: Uptime) -> AppliedChange {
+        AppliedChange {
             index: self.index,
             revision: self.revision,
             at,

@@ -27,7 +27,7 @@ const UNREAD_FACTOR: usize = 8;
 
 /// What one proposal changed.
 #[derive(Debug)]
-pub struct Change {
+pub struct AppliedChange {
     /// The index of the log entry with the proposal.
     pub index: u64,
     /// The store's revision after the change.
@@ -37,7 +37,7 @@ pub struct Change {
     pub events: Vec<Arc<Event>>,
 }
 
-impl Change {
+impl AppliedChange {
     /// Estimates the memory that this change takes.
     pub(crate) fn bytes(&self) -> usize {
         let events = self.events.iter();
@@ -58,14 +58,14 @@ pub(crate) struct RecentChanges {
 
 struct Buffer {
     /// The changes with their bytes. Never empty: the first one only marks the revision after which reads can begin.
-    changes: VecDeque<(Arc<Change>, usize)>,
+    changes: VecDeque<(Arc<AppliedChange>, usize)>,
     bytes: usize,
     /// The bytes of the last change that has exceeded the limit, and for how many more pushes they are not counted.
     uncounted: (usize, usize),
 }
 
 impl Buffer {
-    fn new(start: Change) -> Buffer {
+    fn new(start: AppliedChange) -> Buffer {
         Buffer {
             changes: VecDeque::from([(Arc::new(start), 0)]),
             bytes: 0,
@@ -73,12 +73,12 @@ impl Buffer {
         }
     }
 
-    fn newest(&self) -> &Change {
+    fn newest(&self) -> &AppliedChange {
         &self.changes.back().expect("it is never empty").0
     }
 
     /// Returns the position of the last change for which `is_past` is true. `None` if that change was evicted.
-    fn last(&self, is_past: impl Fn(&Change) -> bool) -> Option<usize> {
+    fn last(&self, is_past: impl Fn(&AppliedChange) -> bool) -> Option<usize> {
         let later = self.changes.partition_point(|(change, _)| is_past(change));
         later.checked_sub(1)
     }
@@ -91,7 +91,7 @@ pub struct Behind;
 impl RecentChanges {
     /// Creates an empty buffer that keeps about `limit` bytes of changes. `start` is a placeholder without events: it
     /// gives the revision and log index after which the buffer begins.
-    pub(crate) fn new(start: Change, limit: usize) -> RecentChanges {
+    pub(crate) fn new(start: AppliedChange, limit: usize) -> RecentChanges {
         RecentChanges {
             limit,
             kept_after: AtomicI64::new(-1),
@@ -102,14 +102,17 @@ impl RecentChanges {
 
     /// Discards all changes, and continues the buffer after the revision of `start`. Readers at earlier revisions must
     /// catch up from the store.
-    pub(crate) fn restart(&self, start: Change) {
+    pub(crate) fn restart(&self, start: AppliedChange) {
         let _old = std::mem::replace(&mut *self.buffer.lock(), Buffer::new(start));
         self.notify();
     }
 
     /// Appends changes, oldest first. Readers can see them at once; [`RecentChanges::notify`] wakes waiting readers. Returns
     /// the evicted changes: freeing them can take long, so the caller drops them after releasing its locks.
-    pub(crate) fn push(&self, changes: impl IntoIterator<Item = Change>) -> Vec<Arc<Change>> {
+    pub(crate) fn push(
+        &self,
+        changes: impl IntoIterator<Item = AppliedChange>,
+    ) -> Vec<Arc<AppliedChange>> {
         let mut buffer = self.buffer.lock();
         for change in changes {
             assert!(
@@ -146,7 +149,7 @@ impl RecentChanges {
         if buffer.bytes <= self.limit || buffer.newest().at >= before {
             return;
         }
-        let start = Change {
+        let start = AppliedChange {
             events: Vec::new(),
             ..*buffer.newest()
         };
@@ -165,7 +168,10 @@ impl RecentChanges {
     }
 
     /// Returns the last change for which `is_past` is true. `None` if that change was evicted.
-    pub(crate) fn last(&self, is_past: impl Fn(&Change) -> bool) -> Option<Arc<Change>> {
+    pub(crate) fn last(
+        &self,
+        is_past: impl Fn(&AppliedChange) -> bool,
+    ) -> Option<Arc<AppliedChange>> {
         let buffer = self.buffer.lock();
         Some(buffer.changes[buffer.last(is_past)?].0.clone())
     }
@@ -175,7 +181,7 @@ impl RecentChanges {
         &self,
         revision: &mut i64,
         limit: usize,
-    ) -> Result<Vec<Arc<Change>>, Behind> {
+    ) -> Result<Vec<Arc<AppliedChange>>, Behind> {
         let buffer = self.buffer.lock();
         let last = buffer
             .last(|change| change.revision <= *revision)
@@ -221,14 +227,14 @@ mod tests {
 
     use super::*;
 
-    fn change(revision: i64, value: usize) -> Change {
+    fn change(revision: i64, value: usize) -> AppliedChange {
         let kv = mvccpb::KeyValue {
             key: format!("{revision}").into(),
             value: vec![0; value].into(),
             mod_revision: revision,
             ..Default::default()
         };
-        Change {
+        AppliedChange {
             index: revision as u64,
             revision,
             at: Uptime(Duration::from_secs(revision as u64)),
@@ -236,14 +242,14 @@ mod tests {
         }
     }
 
-    fn start(revision: i64) -> Change {
-        Change {
+    fn start(revision: i64) -> AppliedChange {
+        AppliedChange {
             events: Vec::new(),
             ..change(revision, 0)
         }
     }
 
-    fn revisions(read: &[Arc<Change>]) -> Vec<i64> {
+    fn revisions(read: &[Arc<AppliedChange>]) -> Vec<i64> {
         read.iter().map(|change| change.revision).collect()
     }
 

@@ -24,7 +24,7 @@ use crate::log::entry;
 const READ_BYTES: usize = 4 << 20;
 
 /// The data directory of a stopped member. Its lock prevents the member from starting.
-pub struct Stopped {
+pub struct StoppedMember {
     pub identity: Identity,
     /// The last entry of the log.
     pub last: Position,
@@ -33,9 +33,9 @@ pub struct Stopped {
     dir: DataDir,
 }
 
-impl Stopped {
+impl StoppedMember {
     /// Locks the directory and opens the log. Fails if there is no member with data.
-    pub fn open(path: &Path, wal_dir: Option<&Path>) -> Result<Stopped, Fault> {
+    pub fn open(path: &Path, wal_dir: Option<&Path>) -> Result<StoppedMember, Fault> {
         let refused =
             |reason| Fault::WrongFiles(format!("cannot read {}: {reason}", path.display()));
         let (_, wal, snap) = data_dir::member_dirs(path, wal_dir);
@@ -52,7 +52,7 @@ impl Stopped {
         let options = wal::Options::default();
         let (wal, found) = Wal::open(Arc::new(RealDisk), &dir.wal, options, Box::new(|_| {}))?;
         let last = found.last.max(found.purged);
-        Ok(Stopped {
+        Ok(StoppedMember {
             identity: Identity {
                 cluster_id: found.cluster_id,
                 member_id: found.member_id,

@@ -111,7 +111,7 @@ fn with_cluster(own: Identity, mut response: Response<Body>) -> Response<Body> {
 /// Serves `/members`. IDs are JSON numbers, and empty fields are omitted.
 fn members(member: &Member) -> Response<Body> {
     let list = member.admin.members();
-    let rows = Vec::from_iter(list.iter().map(messages::Member::from));
+    let rows = Vec::from_iter(list.iter().map(messages::MemberJson::from));
     let text = format!("{}\n", json!(rows));
     let mut response = answer(StatusCode::OK, JSON, text);
     let cluster = member.node.cluster();

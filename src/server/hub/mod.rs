@@ -24,7 +24,7 @@ use kv_api::error::{ApiError, reason};
 use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 use kv_base::Fault;
 use kv_overload::{Account, BUDGET, Charge};
-use kv_raft::{Change, Node, PastEvents, Tail};
+use kv_raft::{AppliedChange, Node, PastEvents, Tail};
 use kv_runtime::blocking::blocking_if;
 use kv_state::auth::Who;
 use kv_state::mvcc::Event;
@@ -108,7 +108,7 @@ pub(crate) struct HubTask {
     /// Until this time, new changes and requests have priority over the next slice of history.
     next_slice: Instant,
     /// A large change that watchers with `prev_kv` get as their next slice. The history may have evicted it by then.
-    kept: Option<Arc<Change>>,
+    kept: Option<Arc<AppliedChange>>,
     /// See [`Previous::load_soon`].
     late: Option<previous::Loading>,
 }
@@ -475,7 +475,7 @@ impl HubTask {
     /// while the slice is read.
     async fn read_back(&mut self) -> Result<bool, Fault> {
         let selected = self.core.behind.select();
-        let is_old = |change: &Change| self.node.clock().uptime() > change.at + KEPT_TIME;
+        let is_old = |change: &AppliedChange| self.node.clock().uptime() > change.at + KEPT_TIME;
         self.kept
             .take_if(|change| self.core.behind.is_empty() || is_old(change));
         let Some((from, outbox)) = selected else {

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use kv_etcd_files::directory::Directory;
+use kv_etcd_files::directory::EtcdDirectory;
 use kv_etcd_files::messages::Record;
 use kv_etcd_files::wal::write::frames;
 use prost::Message;
@@ -40,7 +40,7 @@ fn read(input: &[u8]) -> Option<()> {
         };
         fs::write(path, kv_fuzz::changed(valid, changes)).unwrap();
     }
-    let directory = Directory::read(
+    let directory = EtcdDirectory::read(
         Path::new("young"),
         Path::new("young/member/wal"),
         Default::default(),

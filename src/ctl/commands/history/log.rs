@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
-use kv_client::history::{Action, Change, Feed, Filter, Keys, Point, Revision};
+use kv_client::history::{Action, Feed, Filter, KeyChange, Keys, Point, Revision};
 use kv_client::{Client, history};
 use kv_cmdline::Failure;
 use kv_text::{go, human_size};
@@ -202,7 +202,7 @@ fn lines(revision: &Revision, output: &Output) -> Vec<String> {
         let prefix = output.name(&revision.common_prefix);
         return vec![format!("{verb} {prefix}* ({} keys)", revision.count)];
     }
-    let line = |change: &Change| {
+    let line = |change: &KeyChange| {
         let line = format!("{} {}", change.action.name(), output.name(&change.key));
         match change.action {
             Action::Delete => line,
@@ -213,7 +213,7 @@ fn lines(revision: &Revision, output: &Output) -> Vec<String> {
 }
 
 fn json(revision: &Revision, style: JsonStyle) -> Value {
-    let change = |change: &Change| json!({ "type": change.action.name(), "key": style.bytes(&change.key), "size": change.size });
+    let change = |change: &KeyChange| json!({ "type": change.action.name(), "key": style.bytes(&change.key), "size": change.size });
     json!({
         "revision": revision.revision,
         "changes": Value::from_iter(revision.changes.iter().map(change)),

@@ -4,13 +4,13 @@ use std::collections::HashMap;
 
 use kv_api::etcdserverpb::StatusResponse;
 use kv_cmdline::grid::Grid;
-use kv_doctor::{Cluster, Load, Node};
+use kv_doctor::{Cluster, Load, MemberProbe};
 use kv_text::human_size;
 
 use crate::commands::endpoint::role;
 
 pub(crate) fn members(cluster: &Cluster) -> Grid {
-    let row = |node: &Node| match &node.status {
+    let row = |node: &MemberProbe| match &node.status {
         Some(status) => figures(cluster, node, status),
         None => vec![node.endpoint.clone(), "no reply".into()],
     };
@@ -40,7 +40,7 @@ pub(crate) fn members(cluster: &Cluster) -> Grid {
     }
 }
 
-fn figures(cluster: &Cluster, node: &Node, status: &StatusResponse) -> Vec<String> {
+fn figures(cluster: &Cluster, node: &MemberProbe, status: &StatusResponse) -> Vec<String> {
     let rate = |name| {
         node.rate(name)
             .map_or(String::new(), |rate| format!("{rate:.0}"))
