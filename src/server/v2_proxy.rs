@@ -221,7 +221,10 @@ async fn fetch_members(dialer: &Dialer, peers: &[Url]) -> Option<(Vec<Url>, Vec<
 impl kv_net::Service for Proxy {
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         match request.uri().path() {
-            "/metrics" => answer(StatusCode::OK, EXPOSITION, metrics::text()),
+            "/metrics" => {
+                kv_runtime::resource_usage::measure();
+                answer(StatusCode::OK, EXPOSITION, metrics::text())
+            }
             "/v2/config/local/proxy" => {
                 let endpoints = self.endpoints.lock();
                 let urls: Vec<String> = endpoints
