@@ -51,6 +51,7 @@ pub(crate) struct Global {
     pub(crate) sample: bool,
 
     /// log in as name[:password]; asks for a missing password
+    #[allow(rustdoc::broken_intra_doc_links, reason = "a help text")]
     #[arg(long, global = true, default_value = "", hide_default_value = true)]
     user: String,
 

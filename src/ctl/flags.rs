@@ -104,6 +104,7 @@ pub struct Globals {
     pub cluster_key_file: String,
 
     /// Log in as username[:password]
+    #[allow(rustdoc::broken_intra_doc_links, reason = "a help text")]
     #[arg(long, global = true, value_name = "string", default_value = "")]
     pub user: String,
 

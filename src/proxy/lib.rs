@@ -6,7 +6,7 @@
 //!
 //! | | |
 //! |---|---|
-//! | [`command`] | flags of `kv proxy`, `etcd grpc-proxy` and `etcd gateway` |
+//! | [`mod@command`] | flags of `kv proxy`, `etcd grpc-proxy` and `etcd gateway` |
 //! | [`start`] | startup and shutdown |
 //! | [`front`] | routes each call |
 //! | [`watch`] | combines watches of the same range |

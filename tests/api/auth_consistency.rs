@@ -16,7 +16,6 @@ use prost::Message;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use crate::harness::http::get;
 use crate::harness::rpc::{allow, call, create, letter, login, put, range, watch};
 use crate::harness::{Server, TempDir, eventually, v2};
 
@@ -344,19 +343,6 @@ async fn next_response(responses: &mut Streaming<WatchResponse>) -> WatchRespons
     let response = tokio::time::timeout(Duration::from_secs(20), responses.message()).await;
     let response = response.expect("something in time").expect("no error");
     response.expect("the stream goes on")
-}
-
-/// Waits until the other members have answered `count` more pings of this member. It pings them twice a second.
-async fn until_pings(server: &Server, count: u64) {
-    let answered = || -> u64 {
-        let page = get(server, "/metrics");
-        page.lines()
-            .filter(|line| line.starts_with("etcd_network_peer_round_trip_time_seconds_count"))
-            .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
-            .sum()
-    };
-    let goal = answered() + count;
-    eventually("pings are answered", async || answered() >= goal).await;
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Converts between protobuf messages and JSON, based on the message descriptors.
 //!
 //! [`to_value`] and [`to_string`] print like Go's `encoding/json`, which etcd's command line tools use: fields in order
-//! and exact 64-bit numbers. [`read`] and [`write`] convert between JSON and encoded messages like etcd's gateway.
+//! and exact 64-bit numbers. [`mod@read`] and [`mod@write`] convert between JSON and encoded messages like etcd's gateway.
 
 mod descriptors;
 mod extent;

@@ -70,6 +70,7 @@ pub(crate) struct MakeMirror {
     dest_insecure_transport: bool,
 
     /// Log in to the destination as username[:password]
+    #[allow(rustdoc::broken_intra_doc_links, reason = "a help text")]
     #[arg(long, value_name = "string", default_value = "")]
     dest_user: String,
 

@@ -2,7 +2,7 @@
 //!
 //! | | |
 //! |---|---|
-//! | [`line`] | command line parsing, and the table of all commands |
+//! | [`mod@line`] | command line parsing, and the table of all commands |
 //! | [`client`] | HTTP client with failover between members |
 //! | [`keys`] | keys and directories |
 //! | [`watch`] | watches |

@@ -2,7 +2,7 @@
 //!
 //! Every watcher is first created on the cluster, which checks its permission and sets its start revision. After that
 //! it reads from one of two sources. It keeps its own watch while it is unsynced, or is the only watcher of its range.
-//! Otherwise it reads a [`feed`](feed): one watch that all watchers with the same range and caller share. A watcher
+//! Otherwise it reads a [`feed`]: one watch that all watchers with the same range and caller share. A watcher
 //! switches sources at a revision boundary, so no event is skipped or sent twice, and its client does not notice.
 //!
 //! | | |

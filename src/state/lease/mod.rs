@@ -8,7 +8,7 @@
 //! - A key is attached to at most one lease, which exists and counts it.
 //! - On the leader, each lease has exactly one deadline. On other members, no lease has one.
 //!
-//! Assertions check them at each change, and [`Lessor::validate`] checks all leases at once.
+//! Assertions check them at each change, and in tests `Lessor::validate` checks all leases at once.
 
 mod table;
 

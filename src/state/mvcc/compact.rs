@@ -264,7 +264,7 @@ impl Store {
     /// Returns a scan that computes the hash of the next compaction. etcd stores this hash too.
     ///
     /// The scan must run before the compaction is reclaimed, so it delays reclaiming. A caller that needs no hash can
-    /// call [`Store::compact_slice`] at once.
+    /// reclaim a slice at once.
     pub fn compaction_hash(&self) -> Option<HashScan> {
         let job = self.compactor.jobs.front()?;
         // Skip the hash of this compaction if many later compactions are queued: their hashes would evict it before any
@@ -302,7 +302,7 @@ impl Store {
         self.compact_at_most(usize::MAX)
     }
 
-    /// Reclaims one slice like [`Store::compact_slice`], but deletes at most `records` records.
+    /// Reclaims one slice, and deletes at most `records` records.
     pub fn compact_at_most(&mut self, records: usize) -> (Batch, Progress) {
         let mut batch = Batch::default();
         let Some(&job) = self.compactor.jobs.front() else {

@@ -81,7 +81,7 @@ impl Remains {
         for (number, blocks) in segments {
             let file = read_remains(&path_of(&self.db, number, SEGMENT))?;
             for block in blocks {
-                // In a lost block, the deleted records cannot be told from the others.
+                // In a lost block, it is unknown which records are deleted.
                 let bytes = file
                     .get(block.offset as usize..)
                     .filter(|_| !block.is_lost());
