@@ -223,7 +223,7 @@ fn checksum(key: &[u8], numbers: [i64; 4]) -> [u8; CHECKSUM_BYTES] {
     crc32c::crc32c_append(numbers, key).to_le_bytes()
 }
 
-fn damaged(at: Revision, reason: &str) -> Fault {
+pub(super) fn damaged(at: Revision, reason: &str) -> Fault {
     Fault::damaged(format!("revision {}.{}", at.main, at.sub), reason)
 }
 

@@ -136,8 +136,17 @@ impl Store {
             record_keys: BytesMut::new(),
         };
         let mut pages = Pages::new(if upto > 0 { upto + 1 } else { 0 }, i64::MAX);
+        let mut last = Revision::default();
         while let Some(page) = pages.read_metadata(view)? {
             for record in page {
+                if std::mem::replace(&mut last, record.at) >= record.at
+                    || !record.version().fits_index()
+                {
+                    return Err(record::damaged(
+                        record.at,
+                        "the record has an impossible revision or version",
+                    ));
+                }
                 visit(&record.kv);
                 store.index.restore(&record.kv.key, record.version());
                 if record.kv.lease != 0 {

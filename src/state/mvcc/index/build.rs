@@ -5,7 +5,6 @@ use std::cmp::Ordering;
 use super::entry::Entry;
 use super::leaf::{Keys, Leaf};
 use super::node::Node;
-use super::stamp::Stamp;
 use super::{Handle, Index, Version, bytes, key_bytes};
 
 /// Builds an index from versions that are sorted by key, then by revision.
@@ -42,7 +41,7 @@ impl<const N: usize> Builder<N> {
     /// Adds a version. Returns false and changes nothing if it is out of order or its numbers are out of range.
     #[must_use]
     pub(crate) fn push(&mut self, key: &[u8], version: Version) -> bool {
-        if !Stamp::fits(&version) {
+        if !version.fits_index() {
             return false;
         }
         match key.cmp(self.keys.last().unwrap_or(&self.before)) {

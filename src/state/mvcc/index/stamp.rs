@@ -22,13 +22,15 @@ pub(super) struct Stamp {
 
 const _: () = assert!(size_of::<Stamp>() == 24);
 
-impl Stamp {
-    /// Returns true if [`new`](Stamp::new) can pack the version.
-    pub(super) fn fits(version: &Version) -> bool {
-        (0..REVISION_LIMIT).contains(&version.modified.main)
-            && (0..1 << (32 + HIGH_BITS)).contains(&version.version)
+impl Version {
+    /// Returns true if [`Stamp::new`] can pack this version.
+    pub(crate) fn fits_index(&self) -> bool {
+        (0..REVISION_LIMIT).contains(&self.modified.main)
+            && (0..1 << (32 + HIGH_BITS)).contains(&self.version)
     }
+}
 
+impl Stamp {
     pub(super) fn new(version: Version) -> Stamp {
         let Revision { main, sub } = version.modified;
         assert!((0..REVISION_LIMIT).contains(&main), "revision {main}");
