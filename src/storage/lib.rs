@@ -9,7 +9,6 @@ pub mod catalog;
 pub mod checkpoint;
 pub mod disk;
 pub mod free_space;
-pub mod successor;
 pub mod tables;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

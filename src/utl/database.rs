@@ -16,8 +16,9 @@ use kv_state::machine::{Machine, snapshot};
 use kv_state::mvcc::{HashKv, Store};
 use kv_storage::disk::{DirLock, RealDisk};
 use kv_storage::tables::Tables;
+use kv_storage::tables::successor;
 use kv_storage::wal::Position;
-use kv_storage::{disk, successor, wal};
+use kv_storage::{disk, wal};
 
 use super::etcd::EtcdFile;
 use super::saved::{Saved, Sha};

@@ -9,7 +9,7 @@ use kv_metrics as metrics;
 use kv_state::machine;
 use kv_storage::disk::{DirLock, Disk};
 use kv_storage::free_space::FreeSpace;
-use kv_storage::successor;
+use kv_storage::tables::successor;
 use kv_text as text;
 use parking_lot::Mutex;
 use tracing::info;

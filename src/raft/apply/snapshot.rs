@@ -13,7 +13,7 @@ use kv_runtime::blocking::discard;
 use kv_state::machine::Machine;
 use kv_state::machine::snapshot::Import;
 use kv_storage::disk::DirLock;
-use kv_storage::successor::{Ready, Successor};
+use kv_storage::tables::successor::{Ready, Successor};
 use kv_text as text;
 use prometheus::{Histogram, IntGauge};
 use tracing::{info, warn};

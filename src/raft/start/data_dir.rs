@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use kv_base::{Fault, tables};
 use kv_storage::disk::{DirLock, Disk, is_missing};
-use kv_storage::successor;
+use kv_storage::tables::successor;
 use tracing::{info, warn};
 
 use crate::log::entry;

@@ -12,8 +12,9 @@ use kv_state::machine::Machine;
 use kv_storage::disk::Disk;
 use kv_storage::free_space::FreeSpace;
 use kv_storage::tables::Tables;
+use kv_storage::tables::successor;
+use kv_storage::wal;
 use kv_storage::wal::{Recovered, Wal};
-use kv_storage::{successor, wal};
 use tracing::{info, warn};
 
 use super::data_dir::DataDir;

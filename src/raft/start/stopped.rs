@@ -12,8 +12,9 @@ use kv_base::{Fault, tables};
 use kv_state::machine::{Command, Context, Machine, command};
 use kv_storage::disk::RealDisk;
 use kv_storage::tables::Tables;
+use kv_storage::tables::successor;
+use kv_storage::wal;
 use kv_storage::wal::{Position, Wal};
-use kv_storage::{successor, wal};
 
 use super::data_dir::DataDir;
 use super::{data_dir, pair};

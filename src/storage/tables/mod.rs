@@ -10,6 +10,7 @@ mod history;
 mod journal;
 mod salvage;
 mod segment;
+pub mod successor;
 
 use std::ops::Range;
 use std::path::Path;
@@ -33,7 +34,7 @@ use self::history::LastBlock;
 pub use self::salvage::{Remains, Salvaged};
 use self::segment::Key;
 use crate::disk::{Disk, RealDisk};
-use crate::successor::{Ready, Replaced};
+use crate::tables::successor::{Ready, Replaced};
 
 #[derive(Clone, Debug)]
 pub struct Options {

@@ -13,7 +13,7 @@ use super::files::{JOURNAL, SEGMENT, SPARE, decode_blocks, path_of};
 use super::journal::{Rows, intact_start};
 use super::segment::{Key, entries, verified_count};
 use crate::disk::{Disk, RealDisk, read_remains};
-use crate::successor;
+use crate::tables::successor;
 
 /// The files of tables that may be damaged.
 pub struct Remains {

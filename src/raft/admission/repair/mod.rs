@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 use kv_base::{Fault, tables};
 use kv_storage::disk::Disk;
-use kv_storage::{disk, successor, wal};
+use kv_storage::tables::successor;
+use kv_storage::{disk, wal};
 use tracing::{info, warn};
 
 use crate::admission::{self, FIND_PAUSE, Files, KnownMember, PeerPort};
