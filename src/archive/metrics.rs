@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
 use http::{HeaderValue, Request, Response, StatusCode};
-use kv_cmdline::Failure;
+use kv_cmdline::{Exit, Failure};
 use kv_net::rpc::body::{Body, answer};
 use kv_net::{Bound, Remote, RequestBody, Service, Settings, Url};
 use kv_runtime::task;
@@ -31,8 +31,12 @@ impl Metrics {
         self: &Arc<Metrics>,
         urls: &str,
     ) -> Result<task::Set<std::io::Result<()>>, Failure> {
-        let invalid =
-            |reason: String| Failure::args(format!("invalid --listen-metrics-urls: {reason}"));
+        let invalid = |reason: String| {
+            Failure::new(
+                Exit::BadArgs,
+                format!("invalid --listen-metrics-urls: {reason}"),
+            )
+        };
         let urls = Url::parse_list(urls).map_err(invalid)?;
         if urls.iter().any(Url::is_secure) {
             return Err(invalid("the archiver serves no TLS; use http".into()));

@@ -5,7 +5,7 @@
 
 use kv_api::error::{ApiError, Unlisted};
 
-use crate::diagnostics::Diagnostics;
+use crate::failure::Failure;
 
 /// A substring of an error message, and the advice for that error. The advice is an explanation, followed by commands
 /// to run.
@@ -291,10 +291,12 @@ pub(crate) fn on(message: &str) -> Option<String> {
 }
 
 /// Formats the diagnostics and then the advice as two indented paragraphs.
-pub(crate) fn paragraph(message: &str, diagnostics: &Diagnostics) -> String {
+pub(crate) fn paragraph(failure: &Failure) -> String {
+    let diagnostics = &failure.diagnostics;
+    let message = failure.message.as_deref().filter(|_| !failure.is_usage);
     // Look up advice for the diagnostic text first, because it identifies the cause more precisely than the error
     // message.
-    let advice = on(&diagnostics.text).or_else(|| on(message));
+    let advice = on(&diagnostics.text).or_else(|| on(message?));
     let advice = diagnostics.fill(&advice.unwrap_or_default());
     let parts = [&diagnostics.text, &advice].into_iter();
     let set_in = parts.filter(|part| !part.is_empty()).map(|part| {
@@ -323,7 +325,7 @@ mod tests {
     fn all_advice_fits_80_columns() {
         let causes = TLS.iter().map(|row| row.words);
         for words in causes.chain(TABLE.iter().map(|Row(words, _)| *words)) {
-            let text = crate::terminal::fit(&paragraph(words, &Diagnostics::default()), 80);
+            let text = crate::terminal::fit(&paragraph(&Failure::error(words)), 80);
             assert!(
                 text.lines().all(|line| line.chars().count() <= 80),
                 "{text}"

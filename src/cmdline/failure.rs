@@ -48,6 +48,8 @@ pub struct Failure {
     pub advice: String,
     /// Diagnostics about the cause.
     pub diagnostics: Diagnostics,
+    /// True if the user's input is invalid. The message may quote that input, so it must not select advice.
+    pub is_usage: bool,
 }
 
 impl Failure {
@@ -65,6 +67,15 @@ impl Failure {
             message: None,
             advice: String::new(),
             diagnostics: Diagnostics::default(),
+            is_usage: false,
+        }
+    }
+
+    /// A failure that invalid input has caused. Use [`Failure::new`] to pass on an error that has advice.
+    pub fn usage(exit: Exit, message: impl fmt::Display) -> Failure {
+        Failure {
+            is_usage: true,
+            ..Failure::new(exit, message)
         }
     }
 
@@ -81,15 +92,15 @@ impl Failure {
     }
 
     pub fn args(message: impl fmt::Display) -> Failure {
-        Failure::new(Exit::BadArgs, message)
+        Failure::usage(Exit::BadArgs, message)
     }
 
     pub fn feature(message: impl fmt::Display) -> Failure {
-        Failure::new(Exit::BadFeature, message)
+        Failure::usage(Exit::BadFeature, message)
     }
 
     pub fn input(message: impl fmt::Display) -> Failure {
-        Failure::new(Exit::InvalidInput, message)
+        Failure::usage(Exit::InvalidInput, message)
     }
 
     pub fn with_diagnostics(self, diagnostics: Diagnostics) -> Failure {

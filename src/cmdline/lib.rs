@@ -56,7 +56,7 @@ pub fn print_error(voice: Voice, failure: &Failure) {
     };
     let mut text = format!("Error: {message}\n{}", failure.advice);
     if voice == Voice::Own {
-        text.push_str(&advice::paragraph(message, &failure.diagnostics));
+        text.push_str(&advice::paragraph(failure));
         let label = Terminal::paint(Terminal::errors(), Colour::Error, "Error:");
         text = terminal::wrap(&text, Terminal::errors()).replacen("Error:", &label, 1);
     }

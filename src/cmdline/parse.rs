@@ -14,7 +14,7 @@ use clap::{Arg, ArgAction, Command, FromArgMatches};
 use kv_text::go;
 
 use crate::definition::{Kind, arity, flags, help_flag, names};
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::help;
 use crate::voice::Voice;
 
@@ -258,10 +258,12 @@ pub fn not_one_argument(line: &Line<'_>) -> Failure {
 /// Builds a usage error. Under etcd's names it includes the usage; as `kv` it points to `--help`.
 pub fn usage_error(line: &Line<'_>, message: impl fmt::Display) -> Failure {
     if Voice::of_program(line.path[0]) == Voice::Etcd {
-        return Failure::error(message).with_advice(format!("{}\n", help::usage(&line.path)));
+        return Failure::usage(Exit::Error, message)
+            .with_advice(format!("{}\n", help::usage(&line.path)));
     }
     let name = names(&line.path);
-    Failure::error(message).with_advice(format!("  `{name} --help` shows how it is used.\n"))
+    Failure::usage(Exit::Error, message)
+        .with_advice(format!("  `{name} --help` shows how it is used.\n"))
 }
 
 /// Builds the usage error for invalid flags. As `kv`, it suggests what the user may have meant.
@@ -318,7 +320,8 @@ fn unknown_command(path: &[&Command], word: &OsStr) -> Failure {
     if !likely.is_empty() {
         message += &format!("\n\nDid you mean this?\n\t{}\n", likely.join("\n\t"));
     }
-    let failure = Failure::error(message).with_advice(format!("Run '{name} --help' for usage.\n"));
+    let failure = Failure::usage(Exit::Error, message)
+        .with_advice(format!("Run '{name} --help' for usage.\n"));
     failure.with_hint(match (&name[..], &word[..]) {
         ("kv ctl" | "kv ctl snapshot", "restore") => {
             "Snapshots are restored without a server:  kv utl snapshot restore FILE --data-dir=NEW"

@@ -235,7 +235,8 @@ impl Globals {
             },
             ..tls::Options::default()
         };
-        let (dialer, asks) = Dialer::of_user(options).map_err(Failure::args)?;
+        let (dialer, asks) =
+            Dialer::of_user(options).map_err(|error| Failure::new(Exit::BadArgs, error))?;
         Ok((dialer, asks || !self.insecure_transport))
     }
 }

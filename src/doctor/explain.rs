@@ -23,6 +23,9 @@ const MAX_LISTED_LEASES: usize = 5;
 
 /// Adds diagnostics from the cluster to a failure. Returns it unchanged if the query fails or times out.
 pub async fn explain(failure: Failure, config: Config) -> Failure {
+    if failure.is_usage {
+        return failure;
+    }
     let message = failure.message.clone().unwrap_or_default();
     if message.contains("remote error: tls: ")
         && let Some((path, certificate)) = own_certificate(&config)

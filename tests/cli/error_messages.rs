@@ -149,6 +149,16 @@ fn errors_show_the_cluster_state_that_caused_them() {
 }
 
 #[test]
+fn invalid_input_does_not_select_advice() {
+    let fixture = Fixture::new("quoted");
+    for flag in ["--ttl", "--command-timeout"] {
+        let line = format!("kv put k v {flag}='no space left on device'");
+        let shown = fixture.assert_prints(&line, &["Error: invalid", "no space left on device"]);
+        assert!(!shown.contains("The disk is full"), "{shown}");
+    }
+}
+
+#[test]
 fn permission_errors_show_the_users_roles() {
     let mut fixture = Fixture::new("rights");
     let server = Server::start(&fixture.server_dir(), &["--bcrypt-cost=4"]);

@@ -136,7 +136,8 @@ impl Follow {
             skip_verify: globals.insecure_skip_tls_verify,
             ..tls::Options::default()
         };
-        let (dialer, needs_tls) = Dialer::of_user(options).map_err(Failure::args)?;
+        let (dialer, needs_tls) =
+            Dialer::of_user(options).map_err(|error| Failure::new(Exit::BadArgs, error))?;
         (to.dialer, to.tls) = (dialer, needs_tls || !globals.insecure_transport);
         Ok((from, to))
     }

@@ -121,7 +121,8 @@ impl MakeMirror {
             trusted_ca: self.dest_cacert.clone(),
             ..tls::Options::default()
         };
-        let (dialer, asks) = Dialer::of_user(options).map_err(Failure::args)?;
+        let (dialer, asks) =
+            Dialer::of_user(options).map_err(|error| Failure::new(Exit::BadArgs, error))?;
         let (user, mut password) = login(&self.dest_user, &self.dest_password);
         if user.is_some() && password.is_none() && !self.dest_user.contains(':') {
             password = Some(input::ask_password("Destination Password: ")?);
