@@ -228,14 +228,15 @@ pub(crate) fn data_differs(cluster: &Cluster) -> Vec<Finding> {
 pub(crate) fn not_compared(cluster: &Cluster) -> Vec<Finding> {
     let failed = cluster.hashes.iter();
     let failed = failed.filter_map(|(id, hash)| Some((cluster.name(*id), hash.as_ref().err()?)));
+    let mut failed = failed.filter(|(_, error)| !error.contains(DAMAGED));
     let lines: Vec<String> = failed
-        .filter(|(_, error)| !error.contains(DAMAGED))
+        .clone()
         .map(|(name, error)| format!("{name}: {error}"))
         .collect();
     if lines.is_empty() {
         return Vec::new();
     }
-    let is_denied = |line: &String| line.contains("permission denied") || line.contains("user ");
+    let is_denied = |error: &str| error.contains("permission denied") || error.contains("user ");
     let distrusted = cluster.alive().filter(|(node, _)| node.is_distrusted);
     let distrusted: Vec<u64> = distrusted.filter_map(|(node, _)| node.id()).collect();
     let mut hashes = cluster.hashes.iter();
@@ -244,7 +245,7 @@ pub(crate) fn not_compared(cluster: &Cluster) -> Vec<Finding> {
         Level::Note,
         "It is unknown whether all members have the same data",
         lines.join("\n"),
-        match lines.iter().all(is_denied) {
+        match failed.all(|(_, error)| is_denied(error)) {
             true if is_withheld => NAME_ALL_MEMBERS,
             true => "Only a user with the role root can compare them:  --user=root",
             false => {
