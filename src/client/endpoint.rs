@@ -15,7 +15,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kv_api::error::{Detailed, Unlisted};
-use kv_net::tls::Summary;
+use kv_net::tls::{Cause, Summary};
 use kv_net::{Address, Dialer, Page, Stream, Target};
 use tokio::io::BufReader;
 use tonic::Status;
@@ -113,12 +113,13 @@ impl Endpoint {
         &self,
         keepalive: Keepalive,
         stream_window_bytes: u32,
-    ) -> Result<(Connection, impl Future<Output = io::Error> + use<>), Problem> {
+    ) -> Result<(Connection, impl Future<Output = Problem> + use<>), Problem> {
         let stream = self.dialer.connect(&self.target, true).await;
         let stream = stream.map_err(|error| self.unreached(&error))?;
         let peer = self.peer(&stream);
         let stream = BufReader::with_capacity(READ_BYTES, stream);
         let (stream, greeting) = Outgoing::new(stream);
+        let tls_failure = stream.tls_failure.clone();
         let (send, driver) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .initial_stream_window_size(stream_window_bytes)
@@ -139,17 +140,22 @@ impl Endpoint {
             ranking: Arc::default(),
         };
         let mut ended = Box::pin(async move {
-            match driver.await {
+            let reason = match driver.await {
                 Ok(()) => io::Error::other("connection closed"),
                 Err(error) => reason(&error),
+            };
+            Problem {
+                tls: tls_failure.get().copied(),
+                ..Problem::new("", reason.kind(), reason)
             }
         });
         tokio::select! {
             biased;
-            reason = &mut ended => {
-                let text = format!("error reading server preface: {reason}");
-                Err(Problem::new("", reason.kind(), text))
-            }
+            problem = &mut ended => Err(Problem {
+                cause: format!("error reading server preface: {}", problem.cause),
+                tls: problem.tls.or(Some(Cause::Closed)),
+                ..problem
+            }),
             _ = greeting => Ok((connection, ended)),
         }
     }
@@ -172,7 +178,10 @@ impl Endpoint {
     fn unreached(&self, error: &io::Error) -> Problem {
         match self.target.address.dial_failure(error) {
             Some(cause) => Problem::new(DIALING, error.kind(), cause),
-            None => Problem::new("transport: ", error.kind(), error),
+            None => Problem {
+                tls: Cause::of(error),
+                ..Problem::new("transport: ", error.kind(), error)
+            },
         }
     }
 }
@@ -181,12 +190,13 @@ impl Endpoint {
 pub(super) const DIALING: &str = "transport: Error while dialing: ";
 
 /// Why a connection broke or could not be opened.
-#[derive(Clone, Debug)]
-pub(super) struct Problem {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Problem {
     /// The text that gRPC for Go puts before the cause.
     pub(super) prefix: &'static str,
     pub(super) kind: io::ErrorKind,
-    pub(super) cause: String,
+    pub cause: String,
+    pub tls: Option<Cause>,
 }
 
 impl Problem {
@@ -196,6 +206,7 @@ impl Problem {
             prefix,
             kind,
             cause,
+            tls: None,
         }
     }
 }

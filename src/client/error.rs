@@ -7,6 +7,8 @@ use kv_api::error::{ApiError, CODE_NAMES, Detailed, Unlisted, is_size_limit, rec
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use crate::endpoint::Problem;
+
 /// Tolerated difference between the client's timer and the server's timer for the same deadline.
 const TIMER_MARGIN: Duration = Duration::from_millis(10);
 
@@ -20,7 +22,11 @@ pub enum Error {
     /// The call or watch was cancelled.
     Canceled,
     /// All endpoints refuse the connection. Nothing was sent.
-    Refused(String),
+    Refused {
+        message: String,
+        /// The first failed handshake. `None` if nothing listens on any endpoint.
+        rejection: Option<Box<Problem>>,
+    },
     /// The configuration is invalid. Nothing was sent.
     Setup(String),
 }
@@ -31,7 +37,7 @@ impl Error {
             Error::Status { code, .. } => *code,
             Error::DeadlineExceeded => Code::DeadlineExceeded,
             Error::Canceled => Code::Cancelled,
-            Error::Refused(_) => Code::Unavailable,
+            Error::Refused { .. } => Code::Unavailable,
             Error::Setup(_) => Code::InvalidArgument,
         }
     }
@@ -48,9 +54,9 @@ impl Error {
     /// Returns the error message without the gRPC code.
     pub fn message(&self) -> &str {
         match self {
-            Error::Status { message, .. } | Error::Refused(message) | Error::Setup(message) => {
-                message
-            }
+            Error::Status { message, .. }
+            | Error::Refused { message, .. }
+            | Error::Setup(message) => message,
             Error::DeadlineExceeded => Unlisted::ContextDeadline.text(),
             Error::Canceled => "context canceled",
         }

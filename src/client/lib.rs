@@ -52,7 +52,7 @@ use channel::{CallOptions, Channel, Route};
 pub use codec::Responses;
 pub use concurrency::{Observer, QueueEntry, Session};
 pub use discovery::discover;
-pub use endpoint::{Endpoint, Keepalive, Meter, ResponseBody};
+pub use endpoint::{Endpoint, Keepalive, Meter, Problem, ResponseBody};
 pub use error::Error;
 pub use forward::Forwarded;
 pub use keys::Keys;
@@ -202,8 +202,8 @@ impl Client {
     }
 
     /// Returns the last connection error if no server is connected.
-    pub fn problem(&self) -> Option<String> {
-        self.channel.cause()
+    pub fn problem(&self) -> Option<Problem> {
+        self.channel.last_problem()
     }
 
     /// Returns a client for the same cluster with separate connections.

@@ -162,7 +162,7 @@ async fn keep_connected(
                 } else {
                     failures + 1
                 };
-                Problem::new("", reason.kind(), reason)
+                reason
             }
             Ok(Err(problem)) => {
                 failures += 1;

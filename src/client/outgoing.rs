@@ -6,9 +6,11 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use kv_net::packet::Packet;
+use kv_net::tls::Cause;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 
@@ -22,6 +24,8 @@ pub(crate) struct Outgoing<IO> {
     is_due: bool,
     /// Notified when the server's first bytes arrive.
     greeted: Option<oneshot::Sender<()>>,
+    /// Why a read has failed, if TLS is the cause. h2 passes on only the text of the error.
+    pub(super) tls_failure: Arc<OnceLock<Cause>>,
 }
 
 impl<IO> Outgoing<IO> {
@@ -32,6 +36,7 @@ impl<IO> Outgoing<IO> {
             io,
             packet: Packet::new(),
             is_due: false,
+            tls_failure: Arc::default(),
             greeted: Some(greeted),
         };
         (outgoing, greeting)
@@ -88,6 +93,11 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Outgoing<IO> {
         }
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.io).poll_read(cx, buffer);
+        if let Poll::Ready(Err(error)) = &read
+            && let Some(cause) = Cause::of(error)
+        {
+            self.tls_failure.get_or_init(|| cause);
+        }
         if buffer.filled().len() > before
             && let Some(greeted) = self.greeted.take()
         {

@@ -4,6 +4,7 @@
 //! `kv …` prints the advice. Under etcd's names, the programs print exactly what etcd prints.
 
 use kv_api::error::{ApiError, Unlisted};
+use kv_net::tls::Cause;
 
 use crate::failure::Failure;
 
@@ -14,6 +15,7 @@ struct Row(&'static str, &'static str);
 /// A cause of a failed TLS handshake, and its fix.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Tls {
+    pub cause: Cause,
     words: &'static str,
     pub problem: &'static str,
     pub fix: &'static str,
@@ -22,58 +24,69 @@ pub struct Tls {
 /// Advice for TLS errors. The first matching row applies. `remote error` means that the server rejected this client.
 const TLS: &[Tls] = &[
     Tls {
+        cause: Cause::ClientCertificateMissing,
         words: "remote error: tls: certificate required",
         problem: "The server requires a client certificate",
         fix: "Pass a certificate and its key:  --cert=client.crt --key=client.key",
     },
     Tls {
+        cause: Cause::ClientExpired,
         words: "remote error: tls: expired certificate",
         problem: "The client certificate (--cert) has expired or is not yet valid",
         fix: "Renew the certificate. If its dates are right, correct the clock:  date",
     },
     Tls {
+        cause: Cause::ClientUntrusted,
         words: "remote error: tls: unknown certificate authority",
         problem: "The server does not trust the CA that issued the client certificate (--cert)",
         fix: "Pass a certificate that was issued by a CA in the server's --trusted-ca-file.",
     },
     Tls {
+        cause: Cause::ClientRejected,
         words: "remote error: tls: ",
         problem: "The server rejects this client's TLS connection",
         fix: "Check --cert and --key. The server's log has the reason.",
     },
     Tls {
+        cause: Cause::ServerUnsupported,
         words: kv_net::tls::REISSUE,
         problem: "kv does not support this kind of certificate, although etcd does",
         fix: "Create a new one:  docs/guides/certificates.md",
     },
     Tls {
+        cause: Cause::ServerExpired,
         words: "certificate has expired or is not yet valid",
         problem: "The server's certificate has expired or is not yet valid",
         fix: "Replace the file in the server's --cert-file; no restart is needed. If its dates are right, correct the \
               clock:  date",
     },
     Tls {
+        cause: Cause::ServerUntrusted,
         words: "certificate signed by unknown authority",
         problem: "The server's certificate was issued by a CA that this client does not trust",
         fix: "Pass the certificate of that CA:  --cacert=ca.crt\n\
               If the server's certificate is self-signed, pass that one:  --cacert=server.crt",
     },
     Tls {
+        cause: Cause::ServerMisnamed,
         words: "certificate is valid for",
         problem: "The server's certificate is for other addresses than this endpoint",
         fix: "Use an address from the certificate in --endpoints, or issue a certificate that contains this one.",
     },
     Tls {
+        cause: Cause::ServerUnnamed,
         words: "certificate is not valid for any names",
         problem: "The server's certificate contains no address",
         fix: "Issue a certificate with the server's address in subjectAltName.",
     },
     Tls {
+        cause: Cause::ServerWithoutTls,
         words: "first record does not look like a TLS handshake",
         problem: "The server does not use TLS on this port",
         fix: "Write http:// in --endpoints, and leave out --cacert, --cert and --key.",
     },
     Tls {
+        cause: Cause::Closed,
         words: "error reading server preface",
         problem: "The server closes the connection",
         fix: "If it uses TLS, write https:// in --endpoints and pass the CA's certificate:  --cacert=ca.crt",
@@ -276,7 +289,12 @@ const TABLE: &[Row] = &[
     ),
 ];
 
-/// Returns the cause if the message is about TLS.
+/// Returns the advice for a TLS error.
+pub fn for_cause(cause: Cause) -> Option<&'static Tls> {
+    TLS.iter().find(|row| row.cause == cause)
+}
+
+/// Returns the cause if the message is about TLS. This is for errors that are known only as text.
 pub fn on_tls(message: &str) -> Option<&'static Tls> {
     TLS.iter().find(|row| message.contains(row.words))
 }

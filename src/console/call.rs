@@ -173,7 +173,7 @@ impl Call {
     async fn disconnected(&self) -> Error {
         loop {
             tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
-            if let Some(problem) = self.client.problem() {
+            if let Some(problem) = self.client.problem().map(|problem| problem.cause) {
                 let endpoints = self.config.endpoints.join(", ");
                 return Error::new(
                     Code::Unavailable,

@@ -89,6 +89,8 @@ pub struct MemberProbe {
     pub problem: String,
     /// Why the status request failed, if that is known.
     pub silence: Option<Silence>,
+    /// Why the connection failed, if TLS is the cause.
+    pub tls: Option<tls::Cause>,
     /// The error of the status request, if it is one of etcd's API errors.
     pub refusal: Option<ApiError>,
     /// The reason in `/health`, if the status request failed and the server is unhealthy. That page needs no login.
@@ -133,7 +135,7 @@ impl MemberProbe {
 
     /// Returns true if the server has neither answered nor rejected the connection or the user.
     fn is_unexplained(&self) -> bool {
-        let is_rejected = self.silence.is_some() || advice::on_tls(&self.problem).is_some();
+        let is_rejected = self.silence.is_some() || self.tls.is_some();
         self.is_silent()
             && !is_rejected
             && !self.refuses()
@@ -185,40 +187,38 @@ impl MemberProbe {
         Some((self.metrics.get(name)? - self.before.get(name)?) / SAMPLE_INTERVAL.as_secs_f64())
     }
 
-    async fn ask(self, config: &Config) -> MemberProbe {
-        // Strip the endpoint from the message, because the report shows it separately.
-        let cause = |error: kv_client::Error| match error {
-            kv_client::Error::Refused(text) => match text.split_once(": ") {
-                Some((_, cause)) => cause.to_string(),
-                None => REFUSED.into(),
+    async fn ask(mut self, config: &Config) -> MemberProbe {
+        let client = match client_of(&self.endpoint, config).await {
+            Ok(client) => client,
+            Err(error) => return self.failed(error),
+        };
+        match client.maintenance().status(StatusRequest {}).await {
+            Ok(status) => self.status = Some(status),
+            // The last connection error is more useful than the timeout.
+            Err(kv_client::Error::DeadlineExceeded) => match client.problem() {
+                Some(problem) => (self.problem, self.tls) = (problem.cause, problem.tls),
+                None => self.problem = "no answer in time".into(),
             },
-            error => error.to_string(),
-        };
-        let failed =
-            |error: kv_client::Error| (ApiError::from_reason(error.message()), cause(error));
-        let status = async {
-            let client = client_of(&self.endpoint, config).await.map_err(failed)?;
-            let status = client.maintenance().status(StatusRequest {}).await;
-            status.map_err(|error| match error {
-                // The last connection error is more useful than the timeout.
-                kv_client::Error::DeadlineExceeded => {
-                    let problem = client.problem();
-                    (None, problem.unwrap_or_else(|| "no answer in time".into()))
-                }
-                error => failed(error),
-            })
-        };
-        let (status, (refusal, problem)) = match status.await {
-            Ok(status) => (Some(status), (None, String::new())),
-            Err(failure) => (None, failure),
-        };
-        MemberProbe {
-            status,
-            silence: (problem == REFUSED).then_some(Silence::Refused),
-            problem,
-            refusal,
-            ..self
+            Err(error) => return self.failed(error),
         }
+        self
+    }
+
+    fn failed(mut self, error: kv_client::Error) -> MemberProbe {
+        match error {
+            // The message is left out, because the report shows the endpoint separately.
+            kv_client::Error::Refused { rejection, .. } => match rejection {
+                Some(problem) => (self.problem, self.tls) = (problem.cause, problem.tls),
+                None => (self.problem, self.silence) = (REFUSED.into(), Some(Silence::Refused)),
+            },
+            error => {
+                self.problem = error.to_string();
+                self.refusal = ApiError::from_reason(error.message());
+                // A proxy reports its TLS errors in the text of a status.
+                self.tls = advice::on_tls(error.message()).map(|row| row.cause);
+            }
+        }
+        self
     }
 
     async fn measure(&mut self, endpoint: Endpoint) {

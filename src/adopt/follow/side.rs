@@ -83,7 +83,7 @@ impl Side {
     /// Returns when the connection has failed, and a new one cannot be opened.
     pub(crate) async fn lost(&self) -> Stop {
         loop {
-            if let Some(problem) = self.client.problem() {
+            if let Some(problem) = self.client.problem().map(|problem| problem.cause) {
                 return Stop::Retry(format!("{self}: {problem}"));
             }
             tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;

@@ -194,12 +194,19 @@ impl Channel {
         }
         if rejected.is_empty() {
             let names: Vec<&str> = nodes.iter().map(|node| &node.endpoint.text[..]).collect();
-            return Error::Refused(format!("nothing listens on {}", names.join(", ")));
+            return Error::Refused {
+                message: format!("nothing listens on {}", names.join(", ")),
+                rejection: None,
+            };
         }
         let texts = rejected
             .iter()
             .map(|(problem, names)| format!("cannot connect to {}: {problem}", names.join(", ")));
-        Error::Refused(Vec::from_iter(texts).join("; "))
+        let first = nodes.iter().find(|node| node.is_rejecting());
+        Error::Refused {
+            message: Vec::from_iter(texts).join("; "),
+            rejection: first.and_then(|node| node.problem()).map(Box::new),
+        }
     }
 
     /// Waits until some server is connected.
@@ -270,12 +277,7 @@ impl Channel {
         Some(format!("connection error: desc = \"{prefix}{cause}\""))
     }
 
-    /// Like [`Channel::problem`], without gRPC's prefixes such as `transport: `.
-    pub(super) fn cause(&self) -> Option<String> {
-        self.last_problem().map(|problem| problem.cause)
-    }
-
-    fn last_problem(&self) -> Option<Problem> {
+    pub(super) fn last_problem(&self) -> Option<Problem> {
         if self.ready(Preference::Nearest).is_some() {
             return None;
         }

@@ -36,7 +36,7 @@ fn reasons(cluster: &Cluster, nodes: &[&MemberProbe]) -> String {
 pub(crate) fn tls(cluster: &Cluster) -> Vec<Finding> {
     let mut causes: Vec<(&advice::Tls, Vec<&MemberProbe>)> = Vec::new();
     for node in silent(cluster) {
-        let Some(cause) = advice::on_tls(&node.problem) else {
+        let Some(cause) = node.tls.and_then(advice::for_cause) else {
             continue;
         };
         match causes.iter_mut().find(|(known, _)| *known == cause) {
@@ -44,20 +44,20 @@ pub(crate) fn tls(cluster: &Cluster) -> Vec<Finding> {
             None => causes.push((cause, vec![node])),
         }
     }
-    let report = |(cause, nodes): (&advice::Tls, Vec<&MemberProbe>)| {
+    let report = |(advice, nodes): (&advice::Tls, Vec<&MemberProbe>)| {
         let mut evidence = reasons(cluster, &nodes);
         let own = cluster.own_certificate.as_ref();
-        if let Some(own) = own.filter(|_| evidence.contains("remote error")) {
+        if let Some(own) = own.filter(|_| advice.cause.is_remote()) {
             evidence.push_str(&format!("\n{own}"));
         }
-        finding(Level::Broken, cause.problem, evidence, cause.fix)
+        finding(Level::Broken, advice.problem, evidence, advice.fix)
     };
     causes.into_iter().map(report).collect()
 }
 
 pub(crate) fn unreachable(cluster: &Cluster) -> Vec<Finding> {
     let silent = silent(cluster).filter(|node| !node.refuses());
-    let silent = silent.filter(|node| advice::on_tls(&node.problem).is_none());
+    let silent = silent.filter(|node| node.tls.is_none());
     let mut by_cause: BTreeMap<Option<Silence>, Vec<&MemberProbe>> = BTreeMap::new();
     for node in silent {
         by_cause.entry(node.silence).or_default().push(node);

@@ -10,7 +10,7 @@ use kv_api::etcdserverpb::{
 use kv_api::fence::Stage;
 use kv_base::disk_space;
 use kv_client::Metrics;
-use kv_net::tls::Summary;
+use kv_net::tls::{Cause, Summary};
 
 use super::*;
 
@@ -145,6 +145,7 @@ fn endpoints_with_the_same_tls_error_are_one_finding() {
         .map(|endpoint| MemberProbe {
             endpoint: endpoint.into(),
             problem: "remote error: tls: expired certificate".into(),
+            tls: Some(Cause::ClientExpired),
             ..MemberProbe::default()
         })
         .into();
@@ -181,6 +182,7 @@ fn each_rule_detects_its_condition() {
         (&["tls", "no-redundancy"], |c| {
             silence(c, 2);
             c.nodes[2].problem = "remote error: tls: certificate required".into();
+            c.nodes[2].tls = Some(Cause::ClientCertificateMissing);
         }),
         (&["peer-certificates"], |c| {
             c.peer_certificates = vec![(1, issued_by("old")), (2, issued_by("new"))];

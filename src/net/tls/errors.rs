@@ -56,6 +56,62 @@ impl fmt::Display for Handshake {
 
 impl std::error::Error for Handshake {}
 
+/// Why a client and a server cannot agree on TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    ClientCertificateMissing,
+    ClientExpired,
+    ClientUntrusted,
+    /// The server has sent any other alert.
+    ClientRejected,
+    ServerUnsupported,
+    ServerExpired,
+    ServerUntrusted,
+    ServerMisnamed,
+    ServerUnnamed,
+    ServerWithoutTls,
+    /// The server has closed the connection before its first message. It may expect TLS.
+    Closed,
+}
+
+impl Cause {
+    /// Classifies the error of a client's handshake, or of a later read.
+    pub fn of(error: &io::Error) -> Option<Cause> {
+        use CertificateError::*;
+        Some(match tls_error(error)? {
+            Error::AlertReceived(alert) => match alert {
+                AlertDescription::CertificateRequired => Cause::ClientCertificateMissing,
+                AlertDescription::CertificateExpired => Cause::ClientExpired,
+                AlertDescription::UnknownCA => Cause::ClientUntrusted,
+                _ => Cause::ClientRejected,
+            },
+            Error::InvalidCertificate(error) => match error {
+                Other(error) if unsupported(error).is_some() => Cause::ServerUnsupported,
+                Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } => {
+                    Cause::ServerExpired
+                }
+                UnknownIssuer => Cause::ServerUntrusted,
+                NotValidForNameContext { presented, .. } if host_names(presented).is_empty() => {
+                    Cause::ServerUnnamed
+                }
+                NotValidForNameContext { .. } => Cause::ServerMisnamed,
+                _ => return None,
+            },
+            Error::InvalidMessage(_) => Cause::ServerWithoutTls,
+            _ => return None,
+        })
+    }
+
+    /// Returns true if the server has rejected the client.
+    pub fn is_remote(self) -> bool {
+        use Cause::*;
+        matches!(
+            self,
+            ClientCertificateMissing | ClientExpired | ClientUntrusted | ClientRejected
+        )
+    }
+}
+
 /// Why a member with a cluster key cannot complete a handshake with another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mismatch {
@@ -108,10 +164,7 @@ pub fn refusal(error: &io::Error) -> Option<String> {
     });
     let cause: &Error = causes
         .filter_map(|cause| cause.downcast_ref())
-        .find_map(|cause| {
-            let late = inner::<Reworded>(cause).map(|late| &late.0);
-            late.or_else(|| inner(&inner::<Handshake>(cause)?.error))
-        })?;
+        .find_map(tls_error)?;
     let is_invalid = matches!(cause, Error::InvalidCertificate(_));
     let cause = io::Error::other(cause.clone());
     let advice = match Mismatch::of(&cause) {
@@ -137,6 +190,11 @@ impl std::error::Error for RevokedSerial {}
 
 fn inner<E: std::error::Error + 'static>(error: &io::Error) -> Option<&E> {
     error.get_ref()?.downcast_ref()
+}
+
+fn tls_error(error: &io::Error) -> Option<&Error> {
+    let late = inner::<Reworded>(error).map(|late| &late.0);
+    late.or_else(|| inner(&inner::<Handshake>(error)?.error))
 }
 
 /// Returns the reason if a handshake has failed because this side rejected the certificate of the other side.
@@ -231,12 +289,7 @@ fn certificate(error: &CertificateError, prefix: &str) -> String {
             expected,
             presented,
         } => {
-            // webpki formats each host name of the certificate as `DnsName("name")`.
-            let names = presented.iter().filter_map(|name| {
-                let (_, name) = name.split_once('(')?;
-                Some(name.trim_end_matches(')').trim_matches('"'))
-            });
-            let (names, host) = (Vec::from_iter(names).join(", "), expected.to_str());
+            let (names, host) = (host_names(presented), expected.to_str());
             if names.is_empty() {
                 format!("certificate is not valid for any names, but wanted to match {host}")
             } else {
@@ -248,6 +301,15 @@ fn certificate(error: &CertificateError, prefix: &str) -> String {
         other => other.to_string(),
     };
     format!("{prefix}{what}")
+}
+
+/// Lists the host names of a certificate. webpki formats each as `DnsName("name")`.
+fn host_names(presented: &[String]) -> String {
+    let names = presented.iter().filter_map(|name| {
+        let (_, name) = name.split_once('(')?;
+        Some(name.trim_end_matches(')').trim_matches('"'))
+    });
+    Vec::from_iter(names).join(", ")
 }
 
 fn date(time: UnixTime) -> String {

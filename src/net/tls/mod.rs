@@ -27,7 +27,7 @@ pub use self::cluster_key::{
 };
 pub(crate) use self::connect::Connector;
 pub(crate) use self::errors::reworded;
-pub use self::errors::{Mismatch, REISSUE, mismatch, refusal, rejection};
+pub use self::errors::{Cause, Mismatch, REISSUE, mismatch, refusal, rejection};
 pub use self::self_signed::make as make_certificate;
 pub use self::settings::{Policy, Settings};
 pub use self::summary::Summary;
