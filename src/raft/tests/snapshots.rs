@@ -333,7 +333,10 @@ async fn no_snapshot_begins_for_a_member_that_does_not_answer() {
     let retention = Arc::default();
     let (sender, link, far) = transfer_with(&node, &retention);
     drop(far);
-    sender.send(&link).await.expect_err("it is down");
+    tokio::time::pause();
+    let sent = tokio::time::timeout(Duration::from_secs(10), sender.send(&link)).await;
+    tokio::time::resume();
+    sent.expect_err("the sender waits for the member");
     assert_eq!(retention.held(u64::MAX, &[(2, 0)]), None);
     node.shutdown().await;
 }
