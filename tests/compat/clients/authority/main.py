@@ -41,6 +41,9 @@ def check(top, ca):
     member = Member(top, "secure" if ca else "plain", "https" if ca else "http")
     tls = [f"--cert-file={ca}", "--key-file=key.pem"] if ca else []
     sockets = [f"--listen-client-urls={member.url},unix://{top}/socket", "--host-whitelist=127.0.0.1"]
+    # On other ports, all HTTP/2 without TLS is gRPC, to which the whitelist does not apply.
+    http_port = member.ports.take()
+    sockets.append(f"--listen-client-http-urls=http://127.0.0.1:{http_port}")
     member.spawn([KV, "server"], [initial_cluster([member]), *tls, *sockets])
     address, unused = (f"127.0.0.1:{member.ports.take()}" for _ in range(2))
     trust = [f"--cacert={ca}"] if ca else []
@@ -52,7 +55,7 @@ def check(top, ca):
                 check_python(grpc.insecure_channel(f"ipv4:///{server},{unused}"))
             run("go", "run", ".", ca, server, unused, cwd=HERE, timeout=None)
         if not ca:
-            send_headers(member.client_port, b"\x82\x86\x04\x08/version\x01\x0f127.0.0.1:1,b:2", b"Host header was unrecognized")
+            send_headers(http_port, b"\x82\x86\x04\x08/version\x01\x0f127.0.0.1:1,b:2", b"Host header was unrecognized")
             # An index beyond the table ends the connection with GOAWAY.
             send_headers(member.client_port, b"\xfe", bytes([7, 0, 0, 0, 0, 0]))
             until(lambda: "after a protocol error" in member.log.read_text())
