@@ -38,7 +38,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: [sim injected-bugs, chaos join, crash bit-flips growth quota, soak memory, fuzz, archive, threads]
+        suite: [sim injected-bugs, chaos join, crash bit-flips growth quota, soak memory, fuzz, parsers, archive, threads]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-go@v6
@@ -46,6 +46,8 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with: {micromamba-version: 2.9.0-0}
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - if: matrix.suite == 'parsers'
+        run: cargo install --locked cargo-fuzz@0.13.2
       - run: make test-long SUITE="${{ matrix.suite }}"
 
   advisories:
