@@ -157,6 +157,7 @@ def performance(results, figures):
         f"Machine: {machine(results)}.",
         f"Versions: etcd {etcd_version}, and kv {kv_version} at commit {results.distinct('commit')}.",
         f"Date: {results.distinct('date')}.",
+        *{f"The measures with TLS ran on {it['cpu']}, with the profile `{it['profile']}`." for it in results.trials if it["scenario"] == "distance"},
     )
     heads, production = ("measure", "etcd", "kv", "kv ÷ etcd"), list(rows.production(results))
     yield "For a rate, more is better. For a time or a size, less is better."

@@ -94,6 +94,7 @@ class Run:
         self.kv, self.etcd = spec("kv", args.kv, "server"), args.etcd and spec("etcd", args.etcd)
         commit = process.first_line("git", "-C", str(ROOT), "describe", "--always", "--dirty", "--exclude=*", "--abbrev=12")
         self.facts = {"date": time.strftime("%Y-%m-%d"), "commit": "unknown" if " " in commit else commit, "client": self.tools.client}
+        self.facts |= {"cpu": self.raw["machine"]["cpu"], "profile": Path(args.kv).parent.name}
         earlier = args.reuse["trials"] if args.reuse else []
         self.reusable = [trial for trial in earlier if trial["server"] == "etcd" and not trial["failures"]]
         if any(args.reuse["quick"] != args.quick or trial["client"] != self.tools.client for trial in self.reusable):
