@@ -129,6 +129,21 @@ async fn new_member_catches_up_under_continuous_writes() {
     assert!(log.lines().any(is_logged), "{log}");
 }
 
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn member_that_was_down_during_many_purges_gets_one_snapshot() {
+    let dir = TempDir::new("one-snapshot");
+    let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=10"];
+    let mut servers = Server::start_cluster(dir.path(), 3, &flags);
+    servers[2].kill();
+    while servers[0].log().matches("saved snapshot to disk").count() < 40 {
+        eventually("a put", async || put(&servers[0], "key").await.ok()).await;
+    }
+    servers[2].restart();
+    let log = servers[2].log();
+    assert_eq!(log.matches(r#""applied snapshot""#).count(), 1, "{log}");
+}
+
 async fn assert_damaged_member_is_replaced(damage: impl Fn(&Path)) {
     let dir = TempDir::new("replaced");
     let mut servers = Server::start_cluster(dir.path(), 3, &["--wait-for-disk=0s"]);

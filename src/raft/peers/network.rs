@@ -6,12 +6,13 @@
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures_util::{FutureExt, Stream, StreamExt, stream};
-use kv_api::kvpb::Append;
+use kv_api::kvpb::{Append, Ping};
 use openraft::base::{BoxFuture, BoxStream};
-use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::RPCOption;
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
+use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -34,6 +35,10 @@ use crate::log::{Log, decoded_bytes};
 /// connection busy during a round trip, and low enough that all appends are sent within an election timeout.
 const APPENDS_IN_FLIGHT: usize = 512;
 const APPEND_BYTES_IN_FLIGHT: usize = 8 << 20;
+
+/// The timeout of the ping that precedes a snapshot, and the pause before the next attempt.
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
+const PING_PAUSE: Duration = Duration::from_millis(50);
 
 /// Creates openraft's clients.
 #[derive(Clone)]
@@ -228,11 +233,27 @@ impl RaftNetworkV2<Types> for Client {
         let sender = Sender::new(&network.state, &network.retention, vote, &snapshot.meta, to);
         // Use a new connection, because the connection of an earlier snapshot transfer may still hang.
         let link = network.links.separate(to, Lane::Snapshot);
-        let sent = tokio::select! {
-            sent = sender.send(&link) => sent,
+        let send = async {
+            // Ping first, so that a member that is down does not pause log purging.
+            let ping = link.ask_within(Ask::Ping(Ping {}), PING_TIMEOUT);
+            if ping.await.is_err() {
+                tokio::time::sleep(PING_PAUSE).await;
+                // openraft continues after the index of `snapshot`, which may be purged when the member returns. After
+                // a timeout, it tries again at once with a new index. After other errors, it waits for up to a second.
+                return Err(StreamingError::Timeout(Timeout {
+                    action: RPCTypes::InstallSnapshot,
+                    id: network.log.member_id(),
+                    target: to,
+                    timeout: PING_TIMEOUT,
+                }));
+            }
+            let sent = sender.send(&link).await;
+            sent.map_err(|error| Unreachable::new(&error).into())
+        };
+        let theirs = tokio::select! {
+            theirs = send => theirs?,
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
-        let theirs = sent.map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))?;
         if theirs == vote {
             // The member has acknowledged all entries of the snapshot, and they are committed.
             let (term, last) = (vote.leader_id().term(), snapshot.meta.last_log_id);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_api::kvpb::{Ping, SnapshotPart};
+use kv_api::kvpb::SnapshotPart;
 use kv_metrics as metrics;
 use kv_overload::BUDGET;
 use kv_runtime::blocking::blocking;
@@ -25,10 +25,6 @@ use crate::log::retention::Retention;
 
 /// The most bytes that wait for their response. That gives 330 MB/s at a round trip of 50 ms.
 const BYTES_IN_FLIGHT: usize = 16 << 20;
-
-/// The timeout of the ping that precedes a transfer, and the pause before the next attempt.
-const PING_TIMEOUT: Duration = Duration::from_secs(5);
-const PING_PAUSE: Duration = Duration::from_millis(50);
 
 /// How long a leader waits after the member has reported a full disk, so that the next attempt does not fill it at once.
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(10);
@@ -73,15 +69,6 @@ impl Sender {
     /// Sends the snapshot, and returns the follower's vote. If that vote is higher than the leader's, nothing was
     /// installed.
     pub(crate) async fn send(mut self, link: &Link) -> Result<Vote, LinkError> {
-        // Ping first, so that a member that is down does not pause log purging. After an error, openraft would wait
-        // for a second, even if the member returns.
-        while link
-            .ask_within(Ask::Ping(Ping {}), PING_TIMEOUT)
-            .await
-            .is_err()
-        {
-            tokio::time::sleep(PING_PAUSE).await;
-        }
         let to = format!("{:x}", self.to);
         let start = Instant::now();
         info!(to, "sending merged snapshot");

@@ -4,6 +4,7 @@ use bytes::BytesMut;
 use kv_state::machine::snapshot;
 use kv_state::machine::snapshot::Export;
 use kv_state::mvcc::{HashScan, Progress};
+use openraft::errors::StreamingError;
 use openraft::network::RPCOption;
 use openraft::storage::RaftStateMachine;
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
@@ -270,13 +271,9 @@ impl Connect for Once {
 
 /// Returns a sender of a snapshot of `node` to member 2, its link, and the far end of the connection.
 fn transfer(node: &Node) -> (Sender, Link, DuplexStream) {
-    transfer_with(node, &Arc::default())
-}
-
-fn transfer_with(node: &Node, retention: &Arc<Retention>) -> (Sender, Link, DuplexStream) {
     let (links, far) = one_connection(node);
     let meta = apply::snapshot::meta(&node.machine()).expect("it has members");
-    let sender = Sender::new(node.state(), retention, node.vote(), &meta, 2);
+    let sender = Sender::new(node.state(), &Arc::default(), node.vote(), &meta, 2);
     (sender, links.separate(2, Lane::Snapshot), far)
 }
 
@@ -293,6 +290,28 @@ fn one_connection(node: &Node) -> (Links, DuplexStream) {
     (links, far)
 }
 
+/// Sends a snapshot to member 2, as openraft does.
+async fn full_snapshot(
+    node: &Node,
+    links: Arc<Links>,
+    retention: Arc<Retention>,
+) -> Result<(), StreamingError<entry::Types>> {
+    let mut network = Network {
+        links,
+        state: node.state().clone(),
+        retention,
+        log: node.log().clone(),
+    };
+    let mut client = network.new_client(2, &entry::Peer::default()).await;
+    let snapshot = entry::Snapshot {
+        meta: apply::snapshot::meta(&node.machine()).expect("it has members"),
+        snapshot: Content(None),
+    };
+    let option = RPCOption::new(CHUNK_TIMEOUT);
+    let sent = client.full_snapshot(node.vote(), snapshot, std::future::pending(), option);
+    sent.await.map(drop)
+}
+
 /// Otherwise, the member could start with an older copy of its data, and would never be sent the entries again.
 #[tokio::test]
 async fn leader_expects_a_member_to_keep_an_installed_snapshot() {
@@ -301,21 +320,9 @@ async fn leader_expects_a_member_to_keep_an_installed_snapshot() {
     put_at(&node, "k", "v").await;
     let (links, far) = one_connection(&node);
     let links = Arc::new(links);
-    let mut network = Network {
-        links: links.clone(),
-        state: node.state().clone(),
-        retention: Arc::default(),
-        log: node.log().clone(),
-    };
-    let mut client = network.new_client(2, &entry::Peer::default()).await;
     let meta = apply::snapshot::meta(&node.machine()).expect("it has members");
     let last = entry::log_id_record(&meta.last_log_id.expect("it has entries"));
-    let snapshot = entry::Snapshot {
-        meta,
-        snapshot: Content(None),
-    };
-    let option = RPCOption::new(CHUNK_TIMEOUT);
-    let sent = client.full_snapshot(node.vote(), snapshot, std::future::pending(), option);
+    let sent = full_snapshot(&node, links.clone(), Arc::default());
     tokio::select! {
         sent = sent => sent.expect("all chunks are accepted"),
         () = receive(far, async |_| {}) => panic!("the connection has ended"),
@@ -330,13 +337,10 @@ async fn no_snapshot_begins_for_a_member_that_does_not_answer() {
     let scratch = Scratch::new();
     let node = start(scratch.options()).await;
     put_at(&node, "k", "v").await;
-    let retention = Arc::default();
-    let (sender, link, far) = transfer_with(&node, &retention);
-    drop(far);
-    tokio::time::pause();
-    let sent = tokio::time::timeout(Duration::from_secs(10), sender.send(&link)).await;
-    tokio::time::resume();
-    sent.expect_err("the sender waits for the member");
+    let retention = Arc::<Retention>::default();
+    let (links, _) = one_connection(&node);
+    let sent = full_snapshot(&node, Arc::new(links), retention.clone()).await;
+    sent.expect_err("the member is down");
     assert_eq!(retention.held(u64::MAX, &[(2, 0)]), None);
     node.shutdown().await;
 }
