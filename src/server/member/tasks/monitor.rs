@@ -13,6 +13,7 @@ use kv_runtime::blocking::blocking;
 use kv_runtime::{process_memory, resource_usage};
 use kv_state::machine::Command;
 use kv_text as text;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -22,8 +23,7 @@ use crate::member::Member;
 
 /// How often open files are counted, as in etcd.
 const FILES_INTERVAL: Duration = Duration::from_secs(600);
-/// The pause after a failed attempt to publish this member's attributes. It is short, because clients are not served
-/// until then.
+/// The least time between two attempts to publish this member's attributes. Clients are not served until then.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 /// While the memory is full, the events of a large deletion are kept for watchers only this long.
 const KEPT_TIME_IF_FULL: Duration = Duration::from_secs(2);
@@ -49,6 +49,7 @@ pub(crate) async fn publish(member: &Member) {
             client_urls: urls,
         }),
     });
+    let mut next_attempt = Instant::now() + PUBLISH_INTERVAL;
     while let Err(error) = member.propose(command.clone()).await {
         warn!(
             "local-member-id" = format!("{:x}", identity.member_id),
@@ -57,7 +58,8 @@ pub(crate) async fn publish(member: &Member) {
             error = %error,
             "failed to publish local member to cluster through raft"
         );
-        tokio::time::sleep(PUBLISH_INTERVAL).await;
+        tokio::time::sleep_until(next_attempt).await;
+        next_attempt = Instant::now() + PUBLISH_INTERVAL;
     }
     info!(
         "local-member-id" = format!("{:x}", identity.member_id),
