@@ -16,6 +16,7 @@ mod programs;
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 fn main() -> ExitCode {
+    kv_runtime::signals::restore_default_actions();
     let mut args: Vec<OsString> = std::env::args_os().collect();
     let called = args.first().and_then(|path| Path::new(path).file_name());
     let called = called.map(|name| name.to_string_lossy().into_owned());

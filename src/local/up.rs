@@ -13,6 +13,7 @@ use std::process::Child;
 use std::time::Duration;
 
 use clap::Args;
+use kv_runtime::signals::Signals;
 use kv_runtime::task;
 use kv_runtime::task::Task;
 use kv_runtime::telemetry::Level;
@@ -20,7 +21,6 @@ use rustix::fs::Mode;
 use rustix::process::{Pid, Signal};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::unix::pipe;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::control::{Action, Answer, MemberState, Request, State};
@@ -186,15 +186,11 @@ impl Cluster {
                 task::detach("control request", answer);
             }
         });
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut terminate = signal(SignalKind::terminate())?;
+        let mut signals = Signals::new()?;
         let events = self.events.clone();
         self.listeners.spawn("signals", async move {
             loop {
-                tokio::select! {
-                    _ = interrupt.recv() => {}
-                    _ = terminate.recv() => {}
-                }
+                signals.next().await;
                 let _ = events.send(Event::Interrupted).await;
             }
         });

@@ -2,8 +2,32 @@
 
 use std::io;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::flag;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// True until the program handles the signal itself.
+static SIGINT_EXITS: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(true.into()));
+static SIGTERM_EXITS: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(true.into()));
+
+/// Lets both signals end process 1 of a container. The kernel drops the signals for which that process has no handler.
+pub fn restore_default_actions() {
+    if std::process::id() == 1 {
+        for (signal, exits) in [(SIGINT, &SIGINT_EXITS), (SIGTERM, &SIGTERM_EXITS)] {
+            flag::register_conditional_shutdown(signal, 128 + signal, Arc::clone(exits))
+                .expect("the signal can be caught");
+        }
+    }
+}
+
+/// Lets this process survive SIGINT. Its children still get the default action.
+pub fn ignore_interrupts() -> io::Result<()> {
+    SIGINT_EXITS.store(false, Ordering::Relaxed);
+    flag::register(SIGINT, Arc::default()).map(drop)
+}
 
 /// The reason for a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,8 +50,8 @@ impl ShutdownCause {
 
     fn number(self) -> Option<i32> {
         match self {
-            ShutdownCause::Interrupted => Some(signal_hook::consts::SIGINT),
-            ShutdownCause::Terminated => Some(signal_hook::consts::SIGTERM),
+            ShutdownCause::Interrupted => Some(SIGINT),
+            ShutdownCause::Terminated => Some(SIGTERM),
             ShutdownCause::Done => None,
         }
     }
@@ -51,10 +75,13 @@ pub struct Signals {
 
 impl Signals {
     pub fn new() -> io::Result<Signals> {
-        Ok(Signals {
+        let signals = Signals {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
-        })
+        };
+        SIGINT_EXITS.store(false, Ordering::Relaxed);
+        SIGTERM_EXITS.store(false, Ordering::Relaxed);
+        Ok(signals)
     }
 
     pub async fn next(&mut self) -> ShutdownCause {

@@ -16,4 +16,5 @@ mod help_examples;
 mod history;
 mod kv_extensions;
 mod local_cluster;
+mod process_one;
 mod readme;

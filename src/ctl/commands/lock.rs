@@ -8,10 +8,10 @@ use clap::Args;
 use kv_api::etcdserverpb::RangeResponse;
 use kv_client::{Error, QueueEntry, Session};
 use kv_cmdline::{Exit, Failure, Voice, progress};
+use kv_runtime::signals::Signals;
 use rustix::process;
 use rustix::process::Pid;
 use tokio::process::Child;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::child::{exit_text, not_started};
 use crate::context::Context;
@@ -140,25 +140,16 @@ fn add_descendants(family: &mut Vec<Pid>) {
 }
 
 /// Listens for SIGINT and SIGTERM, which end a long-running command.
-pub(crate) struct StopSignals {
-    interrupt: Signal,
-    terminate: Signal,
-}
+pub(crate) struct StopSignals(Signals);
 
 impl StopSignals {
     pub(crate) fn new() -> Result<StopSignals, Failure> {
-        Ok(StopSignals {
-            interrupt: signal(SignalKind::interrupt()).map_err(Failure::error)?,
-            terminate: signal(SignalKind::terminate()).map_err(Failure::error)?,
-        })
+        Signals::new().map(StopSignals).map_err(Failure::error)
     }
 
     /// Waits for a signal.
     pub(crate) async fn wait(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-        }
+        self.0.next().await;
     }
 
     /// Runs `work`, and cancels it if a signal arrives.

@@ -10,8 +10,6 @@ use std::io::BufRead;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use clap::Args;
 use complete::Completer;
@@ -130,12 +128,7 @@ struct Commands {
 
 impl Commands {
     fn new(line: &Line<'_>) -> Result<Commands, Failure> {
-        // With a handler, SIGINT does not end the shell. Child processes still get the default action.
-        signal_hook::flag::register(
-            signal_hook::consts::SIGINT,
-            Arc::new(AtomicBool::new(false)),
-        )
-        .map_err(Failure::error)?;
+        kv_runtime::signals::ignore_interrupts().map_err(Failure::error)?;
         let flags = line.flags.iter().flat_map(|(name, values)| {
             values
                 .iter()
