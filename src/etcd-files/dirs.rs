@@ -1,7 +1,8 @@
 //! Where etcd's files and kv's files are, before and after an import.
 //!
 //! ```text
-//! DATA/member/      etcd's files, until the operator deletes them
+//! DATA/member/      etcd's files, until kv has a leader. From then on a plain file, on which etcd refuses to start
+//! DATA/member.etcd/ etcd's files from then on, until the operator deletes them
 //! DATA/kv.tmp/      an import that is running or was interrupted; the next start deletes it
 //! DATA/kv/          kv's data directory. It appears with one rename, when everything is synced
 //! DATA/kv/imported  the end of etcd's log at that time, to notice if etcd runs again
@@ -21,10 +22,13 @@ use kv_base::tables::Result;
 use kv_storage::disk;
 use kv_storage::disk::{Disk, RealDisk};
 use kv_text::quote_for_shell;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tracing::info;
 
 use super::{DATABASE, SNAP_DIR, WAL_DIR, database, wal};
 
+const MEMBER: &str = "member";
+const OUTDATED_DIR: &str = "member.etcd";
 const OWN_DIR: &str = "kv";
 const UNFINISHED_DIR: &str = "kv.tmp";
 pub(super) const MARKER: &str = "imported";
@@ -34,6 +38,13 @@ pub(super) const OUTER_MARKER: &str = "kv.imported";
 /// no such name, with all its contents.
 const OWN_WAL_DIR: &str = "kv.wal";
 const UNFINISHED_WAL_DIR: &str = "kv.wal.tmp";
+
+/// The text of the file that replaces etcd's directory.
+const NOTICE: &str = "\
+kv has imported this data directory. The current data is in ./kv.
+Keep this file: without it, etcd would start here, and serve outdated data or none.
+To return to etcd with all writes, use `kv utl export`.
+";
 
 /// The directories that `--data-dir` and `--wal-dir` name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +69,47 @@ pub fn own_dirs(data_dir: &Path, wal_dir: Option<&Path>) -> (PathBuf, Option<Pat
 
 impl Dirs {
     pub fn is_imported(&self) -> bool {
-        self.markers().iter().any(|marker| marker.exists())
+        self.markers().iter().any(|marker| marker.exists()) || self.is_etcd_locked_out()
+    }
+
+    fn is_etcd_locked_out(&self) -> bool {
+        self.data.join(MEMBER).is_file()
+    }
+
+    /// Replaces etcd's directory with a plain file, and keeps the directory under another name. Can be repeated. Blocks.
+    pub fn lock_out_etcd(&self) -> Result<()> {
+        let [member, outdated] = [MEMBER, OUTDATED_DIR].map(|name| self.data.join(name));
+        if member.is_dir() {
+            self.check_outdated_dir()?;
+            disk::replace_text(&RealDisk, &self.data, OUTDATED_DIR, NOTICE)?;
+            // Swap the two in one step if the file system can, because etcd starts empty without `member`.
+            if renameat_with(CWD, &member, CWD, &outdated, RenameFlags::EXCHANGE).is_err() {
+                fs::remove_file(&outdated)
+                    .map_err(|error| Fault::io("remove", &outdated, error))?;
+                RealDisk.rename(&member, &outdated)?;
+            }
+        }
+        if !self.is_etcd_locked_out() {
+            disk::replace_text(&RealDisk, &self.data, MEMBER, NOTICE)?;
+        }
+        if outdated.is_dir() {
+            info!(
+                "etcd's files are outdated, and etcd no longer starts on this data directory. To delete them: {}",
+                self.removal(OUTDATED_DIR)
+            );
+        }
+        RealDisk.sync_dir(&self.data)
+    }
+
+    /// Fails if the name for etcd's outdated files is taken.
+    fn check_outdated_dir(&self) -> Result<()> {
+        match self.data.join(OUTDATED_DIR) {
+            taken if taken.is_dir() => Err(Fault::WrongFiles(format!(
+                "kv needs the name {} for etcd's files; move that directory away",
+                taken.display()
+            ))),
+            _ => Ok(()),
+        }
     }
 
     fn markers(&self) -> [PathBuf; 2] {
@@ -108,17 +159,17 @@ impl Dirs {
             || wal::read::files(&self.etcd_wal()).is_ok_and(|paths| paths.iter().any(is_log))
     }
 
-    /// Returns kv's directories after the import. None of them is inside etcd's directory `member`, which the operator
-    /// deletes.
+    /// Returns kv's directories after the import. None of them is inside etcd's directory `member`, which kv
+    /// renames.
     pub fn own(&self) -> Dirs {
-        let (data, member) = (self.data.join(OWN_DIR), self.data.join("member"));
+        let (data, member) = (self.data.join(OWN_DIR), self.data.join(MEMBER));
         let is_in_member = |wal: &Path| match (member.canonicalize(), wal.exists()) {
             (Ok(member), true) => absolute(wal).is_ok_and(|wal| leads_through(&wal, &member)),
             _ => wal.starts_with(&member),
         };
         let wal = self.wal.as_ref();
         // If kv's log already exists in its data directory, keep it there. `is_in_member` alone is not enough: it no
-        // longer detects a `--wal-dir` inside etcd's directory `member` once the operator has deleted that directory.
+        // longer detects a `--wal-dir` inside etcd's directory `member` once that directory is gone.
         let wal = wal.filter(|wal| !is_in_member(wal) && !data.join(WAL_DIR).exists());
         Dirs {
             wal: wal.map(|wal| wal.join(OWN_WAL_DIR)),
@@ -139,11 +190,11 @@ impl Dirs {
         self.wal.clone().unwrap_or_else(|| self.data.join(WAL_DIR))
     }
 
-    /// The shell command that deletes etcd's files.
-    pub(super) fn removal(&self) -> String {
+    /// The shell command that deletes etcd's files, which are in the directory `name`.
+    fn removal(&self, name: &str) -> String {
         let wal = self.own().wal.and(self.wal.as_ref());
         let wal = wal.map(|wal| format!(" {}/0*.wal", quote(wal)));
-        let member = self.data.join("member");
+        let member = self.data.join(name);
         format!("rm -r {}{}", quote(&member), wal.unwrap_or_default())
     }
 
@@ -153,30 +204,28 @@ impl Dirs {
         let paths = [own.data, self.data.join(OUTER_MARKER)]
             .into_iter()
             .chain(own.wal);
-        format!(
-            "rm -rf {}",
-            Vec::from_iter(paths.map(|path| quote(&path))).join(" ")
-        )
+        let paths = Vec::from_iter(paths.map(|path| quote(&path))).join(" ");
+        let [member, outdated] = [MEMBER, OUTDATED_DIR].map(|name| quote(&self.data.join(name)));
+        if self.data.join(MEMBER).is_dir() {
+            format!("rm -rf {paths}")
+        } else {
+            format!("rm -rf {paths} {member} && mv {outdated} {member}")
+        }
     }
 
     /// After an import, fails if etcd runs on its old files, or has added to them.
     pub fn check_one_history(&self) -> Result<()> {
+        if self.is_etcd_locked_out() {
+            return Ok(());
+        }
         if let Err(fault @ Fault::InUse(_)) = database::lock(&self.data.join(DATABASE)) {
             return Err(fault);
         }
         let imported = self.marker()?;
-        let (data, undo, removal) = (self.data.display(), self.undo(), self.removal());
+        let (data, undo, removal) = (self.data.display(), self.undo(), self.removal(MEMBER));
         let change = match wal::read::fingerprint(&self.etcd_wal()) {
             Ok(None) => return Ok(()),
-            Ok(Some(found)) if found == imported.trim() => {
-                // Do not suggest deleting etcd's files if kv's data is lost: they may be the only copy.
-                if !self.has_lost_data()? {
-                    info!(
-                        "etcd's files were imported earlier and are outdated. To delete them: {removal}"
-                    );
-                }
-                return Ok(());
-            }
+            Ok(Some(found)) if found == imported.trim() => return Ok(()),
             Ok(Some(_)) => format!("etcd has run on {data} since kv imported it"),
             Err(fault) => {
                 format!("cannot tell whether etcd has run since kv imported {data} ({fault})")
@@ -225,7 +274,7 @@ pub fn lost_data(dirs: &Dirs) -> Fault {
         dirs.data.display(),
         dirs.own().data.display(),
     );
-    if dirs.has_etcd_files() {
+    if dirs.has_etcd_files() || dirs.data.join(OUTDATED_DIR).is_dir() {
         text += ". To give up all writes since the import, on all members: ";
         text += &dirs.undo();
     }
@@ -246,6 +295,7 @@ pub fn check_target(dirs: &Dirs) -> Result<()> {
         let reason = format!("kv needs {} for its files; move it away", own.display());
         return Err(Fault::WrongFiles(reason));
     }
+    dirs.check_outdated_dir()?;
     // Require the same disk: in a container, only etcd's disk may be persistent, and every restart would then import
     // again.
     let disk = |path: &Path| path.metadata().map(|metadata| metadata.dev());

@@ -122,11 +122,10 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
     RealDisk.sync_dir(&dirs.data)?;
     report(&format!(
         "imported {} keys up to revision {} in {}. etcd's files are outdated from the first write on; to go back to \
-         etcd, use `kv utl export`. To delete them: {}",
+         etcd, use `kv utl export`",
         contents.status.total_keys,
         contents.status.revision,
-        format_duration(Duration::from_millis(start.elapsed().as_millis() as u64)),
-        dirs.removal()
+        format_duration(Duration::from_millis(start.elapsed().as_millis() as u64))
     ));
     if directory.members.current.len() > 1 {
         report(

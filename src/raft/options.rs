@@ -117,7 +117,11 @@ pub struct Environment {
     pub fatal: Fatal,
     /// The threads on which the member's tasks run. With `None`, all tasks run on the runtime that starts the member.
     pub threads: Option<Threads>,
+    /// Runs before the first entry of a leader is appended, and so before this member helps to commit one. It may block.
+    pub before_first_append: Option<Hook>,
 }
+
+pub(crate) type Hook = Arc<dyn Fn() + Send + Sync>;
 
 impl Environment {
     /// Uses the real clock and disk. A fatal fault exits the process.
@@ -128,6 +132,7 @@ impl Environment {
             connect,
             fatal: Fatal::exit(),
             threads: None,
+            before_first_append: None,
         }
     }
 }

@@ -27,7 +27,10 @@ impl EtcdFile {
         database.check_without_log().map_err(failure)?;
         let log = path.parent().map(|snap| snap.with_file_name("wal"));
         let has_log = |log: &&Path| wal::read::files(log).is_ok_and(|files| !files.is_empty());
-        let data_dir = path.ancestors().nth(3).filter(|_| path.ends_with(DATABASE));
+        let data_dir = path
+            .ancestors()
+            .nth(3)
+            .filter(|_| path.ends_with("snap/db"));
         let own = data_dir.map(|dir| dirs::own_dirs(dir, None).0);
         if let Some(own) = own.filter(|own| Some(&**own) != data_dir) {
             kv_cmdline::remark(format_args!(

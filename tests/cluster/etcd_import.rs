@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kv_api::etcdserverpb::{
@@ -88,6 +88,21 @@ fn logged_command(server: &Server, text: &str) -> String {
     rest.split('"').next().unwrap_or_default().into()
 }
 
+/// Returns the files in the subdirectory `name` of the data directory, by their relative paths.
+fn etcd_files(server: &Server, name: &str) -> BTreeMap<PathBuf, Vec<u8>> {
+    let dir = server.data_dir().join(name);
+    let relative = |path: PathBuf| path.strip_prefix(&dir).expect("inside").to_owned();
+    let files = contents(&dir).into_iter();
+    files.map(|(path, bytes)| (relative(path), bytes)).collect()
+}
+
+/// Puts etcd's files back into their first place.
+fn let_etcd_in(server: &Server) {
+    let member = server.data_dir().join("member");
+    fs::remove_file(&member).expect("a plain file");
+    fs::rename(member.with_extension("etcd"), member).expect("etcd's files are kept");
+}
+
 fn seeded() -> fastrand::Rng {
     fastrand::Rng::with_seed(test_seed())
 }
@@ -96,8 +111,7 @@ fn imported_member_answers_like_etcd(version: &str) {
     let fixture = Fixture::new(version).with_old_database();
     for (name, expected) in [("young", "young"), ("late", "late"), ("replayed", "late")] {
         let mut server = fixture.server(name);
-        let etcd_files = server.data_dir().join("member");
-        let before = contents(&etcd_files);
+        let before = etcd_files(&server, "member");
         server.restart();
         fixture.compare(&server, expected);
         if name != "young" {
@@ -109,7 +123,7 @@ fn imported_member_answers_like_etcd(version: &str) {
             let has_v2_keys = version < "3.6";
             assert_eq!(server.log().contains("keys of the v2 API"), has_v2_keys);
         }
-        assert!(contents(&etcd_files) == before, "{name}");
+        assert!(etcd_files(&server, "member.etcd") == before, "{name}");
     }
 }
 
@@ -184,16 +198,64 @@ fn member_does_not_start_after_etcd_has_run_again() {
     server.restart();
     server.stop();
     let data = server.data_dir();
-    let old = fixture.kv(&["utl", "hashkv", &data.join(DB).to_string_lossy()]);
+    let old = data.join("member.etcd/snap/db");
+    let old = fixture.kv(&["utl", "hashkv", &old.to_string_lossy()]);
     assert!(
         String::from_utf8_lossy(&old.stderr).contains("outdated"),
         "{old:?}"
     );
+    let_etcd_in(&server);
     fixture.sh(&format!("cp -r late/member {}", data.display()));
     assert_refused(&mut server, "Choose one history");
     fixture.sh(&logged_command(&server, "data again: "));
     server.restart();
     fixture.compare(&server, "late");
+}
+
+#[test]
+fn etcd_is_locked_out_once_kv_has_a_majority() {
+    let fixture = Fixture::new("three");
+    let first = spawn_member(&fixture, "ahead", "ahead");
+    ask_until(|| first.log(), |log| log.contains("serving peer traffic"));
+    assert!(first.data_dir().join(DB).exists());
+    let second = &start_members(&fixture, &["behind"])[0];
+    for server in [&first, second] {
+        assert!(server.data_dir().join("member").is_file());
+    }
+}
+
+#[test]
+fn interrupted_lockout_of_etcd_is_completed() {
+    let fixture = Fixture::new("3.6");
+    let mut server = fixture.server("early");
+    let (data, before) = (server.data_dir(), etcd_files(&server, "member"));
+    server.restart();
+    for done in [
+        "touch member.etcd.tmp",
+        "touch member.etcd",
+        "mv member member.etcd",
+    ] {
+        server.kill();
+        let_etcd_in(&server);
+        fixture.sh(&format!("cd {}; {done}", data.display()));
+        server.restart();
+        assert!(data.join("member").is_file(), "{done}");
+        assert!(etcd_files(&server, "member.etcd") == before, "{done}");
+    }
+}
+
+#[test]
+fn logged_command_returns_to_the_data_of_the_import() {
+    let fixture = Fixture::new("3.6");
+    let mut server = fixture.server("young");
+    server.restart();
+    ctl(&server, &["put", "new", "value"]);
+    server.kill();
+    fs::remove_dir_all(server.data_dir().join("kv")).expect("removed");
+    assert_refused(&mut server, "but its data in");
+    fixture.sh(&logged_command(&server, "on all members: "));
+    server.restart();
+    fixture.compare(&server, "young");
 }
 
 #[test]
@@ -208,6 +270,7 @@ fn lost_data_of_kv_is_not_imported_again() {
     assert!(!fixture.kv(&["adopt", "check", &data]).status.success());
 
     // etcd has continued, so its files are the only data.
+    let_etcd_in(&server);
     fixture.sh(&format!("cp -r late/member {data}"));
     assert_refused(&mut server, "kv's data is missing");
     assert!(!server.log().contains("To keep kv's data"));
@@ -219,6 +282,7 @@ fn lost_data_of_kv_is_not_imported_again() {
     server.add_flag(format!("--wal-dir={}", log.display()));
     server.restart();
     server.kill();
+    let_etcd_in(&server);
     fixture.sh(&format!("rm -r {}/kv*", server.data_dir().display()));
     let before = contents(&log);
     assert_refused(&mut server, "but its data in");
@@ -280,7 +344,7 @@ fn log_survives_the_removal_of_a_symbolic_link_in_etcds_directory() {
         server.restart();
         ctl(&server, &["put", "new", "x"]);
         server.kill();
-        fs::remove_dir_all(home.join("data/member")).expect("removed");
+        fs::remove_dir_all(home.join("data/member.etcd")).expect("removed");
         server.restart();
         assert_eq!(ctl(&server, &["get", "new"]), "new\nx\n");
     }
@@ -440,7 +504,7 @@ fn killed_import_starts_again() {
             fs::rename(data.join("member/wal"), &log).expect("moved");
             server.add_flag(format!("--wal-dir={}", log.display()));
         }
-        let before = contents(&data.join("member"));
+        let before = etcd_files(&server, "member");
         // Kill at random times, until an import finishes.
         while !data.join("kv").exists() {
             server.spawn();
@@ -461,7 +525,7 @@ fn killed_import_starts_again() {
         }
         server.restart();
         fixture.compare(&server, "late");
-        assert!(contents(&data.join("member")) == before);
+        assert!(etcd_files(&server, "member.etcd") == before);
         assert!(!data.join("kv.tmp").exists());
     }
 }

@@ -16,7 +16,7 @@ use crate::apply::snapshot;
 use crate::log::LogStore;
 use crate::log::entry::{Runtime, Types};
 use crate::log::retention::Retention;
-use crate::options::{Environment, Options};
+use crate::options::{Environment, Hook, Options};
 use crate::peers::link::Links;
 use crate::peers::network::Network;
 use crate::start::open::Opened;
@@ -67,6 +67,7 @@ impl Components {
         config: Config,
         links: &Arc<Links>,
         tasks: &Tasks,
+        before_first_append: Option<Hook>,
     ) -> Result<Raft<Types, Adapter>, Fault> {
         let Applier { log, state, .. } = &*self.applier;
         let opened = snapshot::meta(&state.machine.read()).map_err(|error| cannot_start(&error))?;
@@ -76,7 +77,10 @@ impl Components {
             retention: self.retention.clone(),
             log: log.clone(),
         };
-        let mut store = LogStore { log: log.clone() };
+        let mut store = LogStore {
+            log: log.clone(),
+            before_first_append,
+        };
         let committed = store
             .read_committed()
             .await

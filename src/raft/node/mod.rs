@@ -208,7 +208,8 @@ impl Node {
             timing.election,
             tasks.clone(),
         ));
-        let raft = components.build(config, &links, &tasks).await?;
+        let hook = environment.before_first_append.clone();
+        let raft = components.build(config, &links, &tasks, hook).await?;
         let term = raft.metrics().borrow_watched().current_term;
         let role = Arc::new(Role::new(term));
         let (send_proposals, proposals) = mpsc::unbounded_channel();

@@ -6,6 +6,7 @@ use kv_etcd_files::dirs::Dirs;
 use kv_etcd_files::import;
 use kv_runtime::blocking::blocking;
 use kv_state::machine::command;
+use tracing::error;
 
 use crate::config::Config;
 use crate::member_list;
@@ -50,4 +51,16 @@ pub(crate) async fn run(config: &Config) -> Result<(), Fault> {
         has_others: !member_list::others(config).is_empty(),
     };
     blocking(move || import::run(&dirs, &options)).await
+}
+
+/// Ends the process if etcd cannot be locked out. The member must not help to commit a write while etcd could still start.
+pub(crate) fn lock_out_etcd(dirs: &Dirs) {
+    if let Err(fault) = dirs.lock_out_etcd() {
+        error!(
+            error = %fault,
+            "stopping: cannot set etcd's outdated files aside. Unmount the directory `member`, or move it out of {}, and start again",
+            dirs.data.display()
+        );
+        std::process::exit(1);
+    }
 }

@@ -437,6 +437,9 @@ async fn start_member(
         repair::restart_after(fault);
         std::process::exit(1);
     });
+    if let Some(dirs) = config.etcd_dirs.clone() {
+        environment.before_first_append = Some(Arc::new(move || import::lock_out_etcd(&dirs)));
+    }
     options.rules.verifies_clients = tls
         .client
         .as_ref()

@@ -28,7 +28,7 @@ def digest(directory):
         with open(path, "rb") as file:
             return hashlib.file_digest(file, "sha256").digest()
 
-    return {path: of(path) for path in directory.rglob("*") if path.is_file()}
+    return {path.relative_to(directory): of(path) for path in directory.rglob("*") if path.is_file()}
 
 
 def start(cluster, program, *members):
@@ -40,6 +40,12 @@ def stop(*members, how=signal.SIGKILL):
     for member in members:
         member.process.send_signal(how)
         member.process.wait()
+
+
+def let_etcd_in(member):
+    """Puts etcd's files back into their first place."""
+    if (member.data / "member.etcd").is_dir():
+        run("sh", "-c", f"cd {member.data} && rm member && mv member.etcd member")
 
 
 def serves(member):
@@ -179,12 +185,47 @@ class Import(Test):
         cluster.start("kv")
         self.assert_same_on_all(cluster, writers.acknowledged)
 
+    def test_etcd_refuses_to_start_once_kv_has_acknowledged_a_write(self):
+        def check(version):
+            for has_wal_dir in (False, True):
+                cluster = self.cluster()
+                member = cluster.members[0]
+                cluster.flags = [f"--wal-dir={cluster.top / 'log'}"] * has_wal_dir
+                for program in (version, "kv"):
+                    cluster.start(program)
+                    cluster.kv("put", "key", program)
+                    stop(member)
+                for cleanup in ("true", f"rm -rf {member.data}/member.etcd {cluster.top}/log/0*.wal"):
+                    run("sh", "-c", cleanup)
+                    start(cluster, version, member)
+                    self.assertNotEqual(member.process.wait(TIMEOUT), 0)
+                cluster.start("kv")
+                self.assertEqual(cluster.kv("get", "key"), "key\nkv\n")
+
+        self.each(SOURCES, check)
+
+    def test_member_returns_to_etcd_if_kv_never_had_a_majority(self):
+        def check(version):
+            cluster = self.cluster(3)
+            member = cluster.members[0]
+            cluster.start(version)
+            cluster.kv("put", "key/old", "x")
+            stop(member)
+            start(cluster, "kv", member)
+            until(lambda: (member.data / "kv.imported").exists())
+            stop(member)
+            start(cluster, version, member)
+            self.assert_same_on_all(cluster, {"key/old"})
+
+        self.each(SOURCES, check)
+
     def test_etcd_starts_on_its_old_files_and_then_kv_does_not(self):
         def check(version):
             cluster = self.cluster()
             member = cluster.members[0]
             cluster.flags = [f"--wal-dir={cluster.top / 'log'}"]
             for program in (version, "kv", version):
+                let_etcd_in(member)
                 cluster.start(program)
                 cluster.kv("put", "key", program)
                 stop(member)
@@ -337,7 +378,7 @@ class Import(Test):
         print(f"{sum(map(int, ticks)) / os.sysconf('SC_CLK_TCK'):.1f} s of CPU time")
         status = dict(line.split(":", 1) for line in Path(f"/proc/{member.process.pid}/status").read_text().splitlines())
         print(f"imported in {took:.1f} s, served after {time.monotonic() - began:.1f} s, peak memory {status['VmHWM'].strip()}")
-        print(run("du", "-sh", member.data / "member/snap", own))
+        print(run("du", "-sh", member.data / "member.etcd/snap", own))
         self.assertEqual([hashkv(member, revision) for revision in revisions], expected)
         self.assertLess(int(status["VmHWM"].split()[0]) << 10, (600 << 20) + 300 * KEYS)
 
@@ -345,6 +386,7 @@ class Import(Test):
         delays = random.Random(seed)
         for _ in range(KILLS):
             stop(member)
+            let_etcd_in(member)
             shutil.rmtree(own, ignore_errors=True)
             (member.data / "kv.imported").unlink(missing_ok=True)
             start(cluster, "kv", member)
@@ -357,4 +399,4 @@ class Import(Test):
             time.sleep(0.1)
         until(lambda: serves(member), TIMEOUT + 2 * took)
         self.assertEqual([hashkv(member, revision) for revision in revisions], expected)
-        self.assertEqual(digest(member.data / "member"), before)
+        self.assertEqual(digest(member.data / "member.etcd"), before)
