@@ -5,6 +5,8 @@ import json
 
 from archives import compress, directory, file, link, tar
 
+# kubeadm requires the last part to be "etcd". Without a host, container engines would assume Docker Hub.
+REPOSITORY = "localhost/kv/etcd"
 BIN = "usr/local/bin"
 NAMES = ["etcd", "etcdctl", "etcdutl"]
 DATA = "var/lib/etcd"
@@ -13,6 +15,10 @@ MEDIA = "application/vnd.oci.image."
 
 def text(value):
     return json.dumps(value, separators=(",", ":")).encode()
+
+
+def path(descriptor):
+    return "blobs/" + descriptor["digest"].replace(":", "/")
 
 
 def layer(binary, licenses):
@@ -29,6 +35,8 @@ def layer(binary, licenses):
 def image(layers, version, etcd_version):
     """Returns an archive with one image for each architecture in `layers`, which maps it to its layer."""
     entries = {"oci-layout": file(text({"imageLayoutVersion": "1.0.0"}))}
+    # kubeadm compares the tag with etcd's versions, so it starts with one.
+    name = f"{REPOSITORY}:{etcd_version}_kv{version}"
 
     def blob(kind, data):
         digest = hashlib.sha256(data).hexdigest()
@@ -52,10 +60,13 @@ def image(layers, version, etcd_version):
             "history": [{"created_by": "make dist"}],
         }))
         packed = blob("layer.v1.tar+gzip", compress(content))
+        # Docker's classic image store reads only this file, which can give the name to only one architecture.
+        if architecture == min(layers):
+            entries["manifest.json"] = file(text([{"Config": path(config), "RepoTags": [name], "Layers": [path(packed)]}]))
         return blob(*document("manifest.v1+json", config=config, layers=[packed])) | {"platform": platform}
 
     index = blob(*document("index.v1+json", manifests=[manifest(*item) for item in sorted(layers.items())]))
-    # kubeadm compares the tag with etcd's versions, so it starts with one.
-    tag = {"annotations": {"org.opencontainers.image.ref.name": f"{etcd_version}_kv{version}"}}
+    # podman reads the first annotation, and containerd the second.
+    tag = {"annotations": {"org.opencontainers.image.ref.name": name, "io.containerd.image.name": name}}
     entries["index.json"] = file(document("index.v1+json", manifests=[index | tag])[1])
     return tar(entries)
