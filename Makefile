@@ -15,7 +15,7 @@ ARCHS   ?= amd64 arm64
 FORMATS ?= tar deb rpm oci
 
 .PHONY: help build run install uninstall dist generate docs format check
-.PHONY: test test-all test-compat test-long test-console test-packaging bench ci
+.PHONY: test test-all test-compat test-long test-console test-packaging test-deploy bench ci
 
 help: ## Print this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' Makefile
@@ -70,6 +70,9 @@ test-console: ## Test the web console in Chromium
 
 test-packaging: ## Test what is shipped: SUITE=image|dist|chart|monitoring|reference
 	@tests/run packaging $(SUITE)
+
+test-deploy: ## Follow the guides on machines in namespaces, as root: SUITE=systemd|containers|kubeadm|chart
+	@tests/run deploy $(SUITE)
 
 bench: ## Measure performance: SUITE=comparison|stalls|fairness|archive|proxy|guards|report [ETCD=path]
 	@tests/run bench $(SUITE)

@@ -50,6 +50,24 @@ jobs:
         run: cargo install --locked cargo-fuzz@0.13.2
       - run: make test-long SUITE="${{ matrix.suite }}"
 
+  deploy:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        suite: [systemd containers, kubeadm, chart]
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-go@v6
+        with: {go-version: "1.26", cache: false}
+      - uses: mamba-org/setup-micromamba@v2
+        with: {micromamba-version: 2.9.0-0}
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: sudo apt-get update && sudo apt-get install -y debootstrap debian-archive-keyring
+      - run: sudo -E env "PATH=$PATH" make test-deploy SUITE="${{ matrix.suite }}"
+
   advisories:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
