@@ -3,21 +3,12 @@
 import itertools
 import shlex
 import subprocess
-import textwrap
 import threading
 import time
-from pathlib import Path
 
-from support import KV, SOURCES, Test, launch, post, run, scaled, secure_cluster, until
+from support import KV, SOURCES, Test, post, run, scaled, secure_cluster, until
 
 KEYS = scaled(20_000)
-
-
-def systemd_steps():
-    """Returns the guide's commands for systemd: prepare, stop, start, and return."""
-    guides = (parent / "docs/guides/cluster-from-etcd.md" for parent in Path(__file__).resolve().parents)
-    section = next(filter(Path.exists, guides)).read_text().split("### systemd\n")[1].split("\n#")[0]
-    return [textwrap.dedent(block) for block in section.split("\n\n") if block.startswith("    ")]
 
 
 class Writer(threading.Thread):
@@ -67,27 +58,15 @@ class Plan(Test):
                 writer.start()
                 self.addCleanup(setattr, writer, "stopping", True)
 
-            # Runs commands with a `systemctl` that does nothing. This test stops and starts the members.
-            def execute(commands, member):
-                units = cluster.top / f"units-{member.name}"
-                script = commands.replace("/etc/systemd/system", str(units))
-                run("bash", "-ec", f'cd {cluster.top}; kv() {{ {KV} "$@"; }}; systemctl() {{ :; }}\n{script}')
-                return units
-
-            prepare, _, start, _ = systemd_steps()
             plan = cluster.kv("adopt", "plan").splitlines()
             checks = dict(line.strip().split(":  ") for line in plan if ":  kv adopt check " in line)
             cluster.kv("snapshot", "save", cluster.top / "before-kv.db")
             for member in cluster.members:
-                execute(checks[member.name], member)
-                execute(prepare.replace("FLAGS", shlex.join(member.process.args[1:])), member)
+                run(KV, *shlex.split(checks[member.name])[1:])
 
             def to_kv():
                 cluster.stop()
-                cluster.program = "kv"
-                for member in cluster.members:
-                    unit = (execute(start, member) / "etcd.service.d/kv.conf").read_text()
-                    member.process = launch([KV, *shlex.split(unit.splitlines()[-1])[1:]], member.log)
+                cluster.start("kv")
 
             def to_etcd():
                 cluster.stop()
