@@ -20,6 +20,7 @@ use kv_cmdline::Failure;
 use kv_ctl::Context;
 use kv_runtime::blocking::blocking;
 use kv_runtime::signals::Signals;
+use kv_runtime::systemd::notify_init;
 use kv_utl::scratch::Scratch;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -109,6 +110,7 @@ impl Run {
         };
         let mut chains = pin!(async {
             archiver.check_setup().await?;
+            notify_init();
             let right = archiver
                 .right_to_begin
                 .try_acquire()
