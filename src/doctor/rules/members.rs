@@ -47,7 +47,8 @@ pub(crate) fn never_started(cluster: &Cluster) -> Vec<Finding> {
                 member.peer_urls.join(", ")
             ),
             format!(
-                "Start it with --initial-cluster-state=existing, or remove it:  kv member remove {:x}",
+                "Check that it runs the same program as the others: etcd and kv cannot form one cluster. \
+                 Start it with --initial-cluster-state=existing, or remove it:  kv member remove {:x}",
                 member.id
             ),
         )
