@@ -83,7 +83,8 @@ def release():
 
     def build(out):
         subprocess.run([sys.executable, packaging / "release/dist.py", f"{ARCHITECTURE}={binary}", f"--out={out}",
-                        "--formats", "tar", "deb", "oci"], cwd=REPOSITORY, check=True, timeout=900)
+                        "--formats", "tar", "deb", "oci"], cwd=REPOSITORY, stdout=subprocess.DEVNULL, check=True,
+                       timeout=900)
         shutil.copy(binary, out / "kv")
 
     return cached("release", sorted(hashlib.sha256(path.read_bytes()).digest() for path in sources), build)
