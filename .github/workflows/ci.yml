@@ -68,6 +68,20 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y debootstrap debian-archive-keyring
       - run: sudo -E env "PATH=$PATH" make test-deploy SUITE="${{ matrix.suite }}"
 
+  applications:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with: {python-version: "3.11"}
+      - uses: mamba-org/setup-micromamba@v2
+        with: {micromamba-version: 2.9.0-0}
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - run: make test-compat SUITE=applications
+
   advisories:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
