@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use kv_api::error::{ApiError, CODE_NAMES, Detailed, Unlisted, is_size_limit, received_status};
+use kv_api::error::{ApiError, CODE_NAMES, Detailed, StatusKind, Unlisted, received_status};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -16,7 +16,11 @@ const TIMER_MARGIN: Duration = Duration::from_millis(10);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
     /// A gRPC status from the server or the transport.
-    Status { code: Code, message: String },
+    Status {
+        code: Code,
+        message: String,
+        kind: StatusKind,
+    },
     /// The caller's deadline passed.
     DeadlineExceeded,
     /// The call or watch was cancelled.
@@ -62,12 +66,20 @@ impl Error {
         }
     }
 
+    /// Returns what the status was recognised as when it arrived.
+    pub fn kind(&self) -> StatusKind {
+        match self {
+            Error::Status { kind, .. } => *kind,
+            _ => StatusKind::Other,
+        }
+    }
+
     /// Returns the matching etcd API error, if there is one.
     pub fn refusal(&self) -> Option<ApiError> {
-        let Error::Status { message, .. } = self else {
-            return None;
-        };
-        ApiError::from_text(message)
+        match self.kind() {
+            StatusKind::Api(refusal) => Some(refusal),
+            _ => None,
+        }
     }
 
     pub fn is(&self, refusal: ApiError) -> bool {
@@ -76,12 +88,12 @@ impl Error {
 
     /// Returns true if the request never left this process, so that even a write can be retried.
     pub(crate) fn is_unsent(&self) -> bool {
-        Unlisted::from_text(self.message()) == Some(Unlisted::NotSent)
+        self.kind() == StatusKind::Unlisted(Unlisted::NotSent)
     }
 
     /// Returns true if the request or its response exceeds a size limit of the server or of gRPC.
     pub fn is_too_large(&self) -> bool {
-        self.is(ApiError::RequestTooLarge) || is_size_limit(self.message())
+        self.is(ApiError::RequestTooLarge) || self.kind() == StatusKind::SizeLimit
     }
 
     /// Formats the error as Go prints a raw gRPC status.
@@ -108,6 +120,7 @@ impl From<Status> for Error {
         Error::Status {
             code: status.code(),
             message: status.message().to_string(),
+            kind: StatusKind::of(&status),
         }
     }
 }

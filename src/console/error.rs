@@ -3,7 +3,8 @@
 use std::fmt::Display;
 
 use http::StatusCode;
-use kv_api::error::{ApiError, Unlisted, without_prefix};
+use kv_api::error::StatusKind::Api;
+use kv_api::error::{ApiError, StatusKind, Unlisted, without_prefix};
 use kv_client::history;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -71,40 +72,38 @@ impl From<kv_client::Error> for Error {
     fn from(error: kv_client::Error) -> Error {
         use ApiError::*;
         let said = without_prefix(error.message());
-        let (code, message) = match (error.refusal(), error.code()) {
-            (Some(UserEmpty), _) => (
+        let (code, message) = match (error.kind(), error.code()) {
+            (Api(UserEmpty), _) => (
                 Code::Login,
                 "this cluster requires a user; start kv console with --user",
             ),
-            (Some(InvalidAuthToken | AuthOldRevision), _) => (Code::Login, "the login has expired"),
-            (Some(AuthFailed), _) => (Code::Login, "wrong user name or password"),
-            (Some(PermissionDenied), _) => (
+            (Api(InvalidAuthToken | AuthOldRevision), _) => (Code::Login, "the login has expired"),
+            (Api(AuthFailed), _) => (Code::Login, "wrong user name or password"),
+            (Api(PermissionDenied), _) => (
                 Code::Denied,
                 "permission denied: this user's roles do not allow it",
             ),
-            (Some(Compacted), _) => (Code::Compacted, "this revision has been compacted"),
-            (Some(FutureRev), _) => (Code::Invalid, "this revision does not exist yet"),
-            (Some(RequestTooLarge), _) => (
+            (Api(Compacted), _) => (Code::Compacted, "this revision has been compacted"),
+            (Api(FutureRev), _) => (Code::Invalid, "this revision does not exist yet"),
+            (Api(RequestTooLarge), _) => (
                 Code::TooLarge,
                 "the value exceeds the cluster's --max-request-bytes",
             ),
-            (Some(NoSpace), _) => (
+            (Api(NoSpace), _) => (
                 Code::Failed,
                 "the database is full; the members view shows how to free space",
             ),
-            (Some(TooManyRequests), _) => (
+            (Api(TooManyRequests), _) => (
                 Code::Busy,
                 "the member is overloaded or short of memory; try again",
             ),
             (_, tonic::Code::ResourceExhausted) => (Code::TooLarge, said),
-            (_, tonic::Code::DeadlineExceeded) => (
+            // etcd 3.4 without a quorum reports a deadline with the code Unknown.
+            (Api(DeadlineExceeded) | StatusKind::Unlisted(Unlisted::ContextDeadline), _)
+            | (_, tonic::Code::DeadlineExceeded) => (
                 Code::Unavailable,
                 "the cluster did not answer in time; it may have no quorum",
             ),
-            // etcd 3.4 without a quorum sends this text with the code Unknown.
-            _ if Unlisted::from_text(said) == Some(Unlisted::ContextDeadline) => {
-                return kv_client::Error::DeadlineExceeded.into();
-            }
             (_, tonic::Code::Unavailable | tonic::Code::Cancelled) => (Code::Unavailable, said),
             (_, tonic::Code::InvalidArgument | tonic::Code::FailedPrecondition) => {
                 (Code::Invalid, said)

@@ -246,8 +246,30 @@ pub fn received_status(code: Code, text: &str) -> Status {
     Status::new(code, text)
 }
 
+/// The refusal that a status stands for. A status has only a code and a text, and many refusals share a code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StatusKind {
+    Api(ApiError),
+    Unlisted(Unlisted),
+    /// gRPC has rejected a request or a response for its size.
+    SizeLimit,
+    Other,
+}
+
+impl StatusKind {
+    /// Ignores the code, because locks, elections and etcd 3.4 send known errors with the code Unknown.
+    pub fn of(status: &Status) -> StatusKind {
+        match (ApiError::from_status(status), Unlisted::from_status(status)) {
+            (Some(refusal), _) => StatusKind::Api(refusal),
+            (_, Some(refusal)) => StatusKind::Unlisted(refusal),
+            _ if is_size_limit(status.message()) => StatusKind::SizeLimit,
+            _ => StatusKind::Other,
+        }
+    }
+}
+
 /// Returns true if gRPC has rejected a message for its size. The code cannot show this: a full database has the same one.
-pub fn is_size_limit(text: &str) -> bool {
+fn is_size_limit(text: &str) -> bool {
     text.contains("larger than max")
 }
 

@@ -8,8 +8,8 @@
 mod catalogue;
 
 pub use catalogue::{
-    ApiError, DUPLICATE_WATCH, Detailed, EMPTY_RANGE, Unlisted, is_size_limit, plain_reason,
-    reason, received_status, without_prefix,
+    ApiError, DUPLICATE_WATCH, Detailed, EMPTY_RANGE, StatusKind, Unlisted, plain_reason, reason,
+    received_status, without_prefix,
 };
 use kv_base::Fault;
 use tonic::{Code, Status};
