@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use kv_api::error::{ApiError, Unlisted};
+use kv_api::error::{ApiError, Error, StatusKind, Unlisted};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::*;
 use kv_net::Remote;
@@ -98,22 +98,37 @@ pub(crate) fn begin(call: &Call, method: Method, message: &[u8]) -> Option<Box<E
 
 /// Logs the result of a call that has an `entry`, or that was denied.
 pub(crate) fn end(entry: Option<Box<Entry>>, call: &Call, method: Method, error: Option<&Status>) {
-    match (entry, error.map(Status::message)) {
-        (Some(entry), Some(error)) if is_denial(error) => entry.deny(error),
-        (Some(entry), error) if entry.result.is_some() => entry.finish(error.unwrap_or("ok")),
-        (None, Some(error)) => refusal(call, method, error),
+    match (entry, error) {
+        (Some(entry), Some(error)) if is_denial(StatusKind::of(error)) => {
+            entry.deny(error.message())
+        }
+        (Some(entry), _) if entry.result.is_some() => {
+            entry.finish(error.map_or("ok", Status::message))
+        }
+        (None, Some(error)) => log_denial(call, method, StatusKind::of(error), error.message()),
         _ => {}
     }
 }
 
 /// Logs a call that has failed with `error`, if that is a denial.
-pub(crate) fn refusal(call: &Call, method: Method, error: &str) {
-    if !is_denial(error) {
+pub(crate) fn refusal(call: &Call, method: Method, error: &Error) {
+    let kind = match error {
+        Error::Api(error) => StatusKind::Api(*error),
+        Error::Status(status) => StatusKind::of(status),
+        Error::Fault(_) => return,
+    };
+    log_denial(call, method, kind, &error.to_string());
+}
+
+fn log_denial(call: &Call, method: Method, kind: StatusKind, error: &str) {
+    if !is_denial(kind) {
         return;
     }
     // A call has no user yet if it was denied at once, or is a stream. An invalid token is not verified a second time.
     let user = match call.who.name() {
-        "" if error != ApiError::InvalidAuthToken.text() => user(&call.member, &call.credentials),
+        "" if kind != StatusKind::Api(ApiError::InvalidAuthToken) => {
+            user(&call.member, &call.credentials)
+        }
         name => name.into(),
     };
     Entry::new(&call.remote, &user, method.name(), "").deny(error);
@@ -128,11 +143,11 @@ pub(crate) fn user(member: &Member, credentials: &Credentials) -> String {
     who.map(|who| who.name().into()).unwrap_or_default()
 }
 
-/// Compares texts, because locks and elections return every error with the same code.
-fn is_denial(error: &str) -> bool {
+fn is_denial(kind: StatusKind) -> bool {
     use ApiError::{AuthFailed, InvalidAuthToken, PermissionDenied, UserEmpty};
     let denials = [AuthFailed, InvalidAuthToken, PermissionDenied, UserEmpty];
-    denials.map(ApiError::text).contains(&error) || error == Unlisted::NeedsV2Root.text()
+    denials.map(StatusKind::Api).contains(&kind)
+        || kind == StatusKind::Unlisted(Unlisted::NeedsV2Root)
 }
 
 /// Describes what a call changes, or names the user of a login. Returns `None` for all other calls.

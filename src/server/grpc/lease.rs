@@ -137,8 +137,7 @@ impl Renewals {
     async fn renew(&self, id: LeaseId) -> Result<LeaseKeepAliveResponse, Error> {
         let member = &self.call.member;
         let header = Some(member.header());
-        let log =
-            |error: &Error| audit::refusal(&self.call, Method::LeaseKeepAlive, &error.to_string());
+        let log = |error: &Error| audit::refusal(&self.call, Method::LeaseKeepAlive, error);
         let ttl = loop {
             let who = self.identify().await.inspect_err(log)?;
             if let Some(ttl) = member.store.renew(&who, id).await.inspect_err(log)? {

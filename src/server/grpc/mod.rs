@@ -276,7 +276,7 @@ async fn authorize(
     let Err(refusal) = authorized else {
         return Ok(());
     };
-    audit::refusal(call, method, &refusal.to_string());
+    audit::refusal(call, method, &refusal);
     kv::check(call, method, message)?;
     Err(match method.service() {
         "v3lockpb.Lock" | "v3electionpb.Election" => lock_queue::without_code(refusal.into()),

@@ -151,7 +151,7 @@ impl Watching {
                 let who = match identified {
                     Ok(who) => Ok(who),
                     Err(Error::Api(error)) => {
-                        audit::refusal(&self.call, Method::Watch, error.text());
+                        audit::refusal(&self.call, Method::Watch, &error.into());
                         Err(error)
                     }
                     Err(error) => return Err(error.into()),
