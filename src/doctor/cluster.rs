@@ -32,6 +32,30 @@ pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The operating system's error if nothing listens at an endpoint.
 const REFUSED: &str = "connection refused";
 
+/// Part of each error with which a member reports damage.
+const DAMAGED: &str = "damaged data";
+
+/// Why a member has not hashed its data, and its message.
+#[derive(Debug)]
+pub enum HashError {
+    Damaged(String),
+    Denied(String),
+    Other(String),
+}
+
+impl From<&str> for HashError {
+    /// Recognises the member's message. A failed hash has no fixed text, so the catalogue of errors cannot identify it.
+    fn from(text: &str) -> HashError {
+        if text.contains(DAMAGED) {
+            HashError::Damaged(text.into())
+        } else if text.contains("permission denied") || text.contains("user ") {
+            HashError::Denied(text.into())
+        } else {
+            HashError::Other(text.into())
+        }
+    }
+}
+
 /// A known reason why a server does not answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Silence {
@@ -65,7 +89,7 @@ pub struct Cluster {
     /// The longest prefix that holds at least half of all keys, its key count, and the total key count.
     pub heaviest: Option<(String, i64, i64)>,
     /// The hash of each member's data at one revision, by member ID. Empty if there is nothing to compare.
-    pub hashes: Vec<(u64, Result<HashKvResponse, String>)>,
+    pub hashes: Vec<(u64, Result<HashKvResponse, HashError>)>,
     /// The peer certificates, by member ID. Fetched only if a member is unreachable or has no leader.
     pub peer_certificates: Vec<(u64, Summary)>,
     /// The certificates that kv rejects although etcd accepts them: a description of each, and the reason.
@@ -285,6 +309,11 @@ pub async fn logged_in(config: &Config) -> Config {
     }
 }
 
+/// Returns the error with which the member reports damaged data.
+pub(crate) fn damage(status: &StatusResponse) -> Option<&String> {
+    status.errors.iter().find(|error| error.contains(DAMAGED))
+}
+
 /// Returns true if a disk of the member is nearly full.
 pub(crate) fn has_full_disk(status: &StatusResponse) -> bool {
     status
@@ -433,7 +462,7 @@ impl Cluster {
     }
 
     /// Hashes the data of each member at the newest revision that all of them have.
-    async fn hashes(&self, config: &Config) -> Vec<(u64, Result<HashKvResponse, String>)> {
+    async fn hashes(&self, config: &Config) -> Vec<(u64, Result<HashKvResponse, HashError>)> {
         let headers = self.comparable().filter_map(|(_, status)| status.header);
         let revision = headers.map(|header| header.revision).min();
         let request = HashKvRequest {
@@ -446,7 +475,7 @@ impl Cluster {
         };
         let asked = self.comparable().map(async |(node, _)| {
             let hash = hash(node).await;
-            let hash = hash.map_err(|error| error.to_string());
+            let hash = hash.map_err(|error| HashError::from(error.to_string().as_str()));
             (node.id().unwrap_or_default(), hash)
         });
         join_all(asked).await

@@ -9,10 +9,7 @@ use kv_text::human_size;
 
 use super::addresses::NAME_ALL_MEMBERS;
 use super::{Finding, Level, each, finding, list, rounded_duration};
-use crate::cluster::{Cluster, MemberProbe, age, has_full_disk};
-
-/// Part of each error with which a member reports damage.
-const DAMAGED: &str = "damaged data";
+use crate::cluster::{Cluster, HashError, MemberProbe, age, damage, has_full_disk};
 
 /// Returns the names of the members that have raised the alarm `kind`.
 fn alarm(cluster: &Cluster, kind: AlarmType) -> Vec<String> {
@@ -115,15 +112,11 @@ pub(crate) fn corrupt(cluster: &Cluster) -> Vec<Finding> {
 pub(crate) fn damaged(cluster: &Cluster) -> Vec<Finding> {
     each(cluster, |node, status, name| {
         // The hash reads all data, so it can find damage that the earlier status lacks.
-        let hashes = cluster
-            .hashes
-            .iter()
-            .filter(|(id, _)| Some(*id) == node.id());
-        let mut errors = status
-            .errors
-            .iter()
-            .chain(hashes.filter_map(|(_, hash)| hash.as_ref().err()));
-        if let Some(error) = errors.find(|error| error.contains(DAMAGED)) {
+        let from_hash = cluster.hashes.iter().find_map(|(id, hash)| match hash {
+            Err(HashError::Damaged(error)) if Some(*id) == node.id() => Some(error),
+            _ => None,
+        });
+        if let Some(error) = damage(status).or(from_hash) {
             let problem = format!("{name} has damaged data");
             let fix = "Follow this guide:  docs/guides/damage.md";
             return Some(finding(Level::Broken, problem, error, fix));
@@ -226,17 +219,16 @@ pub(crate) fn data_differs(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub(crate) fn not_compared(cluster: &Cluster) -> Vec<Finding> {
-    let failed = cluster.hashes.iter();
-    let failed = failed.filter_map(|(id, hash)| Some((cluster.name(*id), hash.as_ref().err()?)));
-    let mut failed = failed.filter(|(_, error)| !error.contains(DAMAGED));
-    let lines: Vec<String> = failed
-        .clone()
-        .map(|(name, error)| format!("{name}: {error}"))
-        .collect();
+    let (mut lines, mut all_denied) = (Vec::new(), true);
+    for (id, hash) in &cluster.hashes {
+        if let Err(HashError::Denied(error) | HashError::Other(error)) = hash {
+            lines.push(format!("{}: {error}", cluster.name(*id)));
+            all_denied &= matches!(hash, Err(HashError::Denied(_)));
+        }
+    }
     if lines.is_empty() {
         return Vec::new();
     }
-    let is_denied = |error: &str| error.contains("permission denied") || error.contains("user ");
     let distrusted = cluster.alive().filter(|(node, _)| node.is_distrusted);
     let distrusted: Vec<u64> = distrusted.filter_map(|(node, _)| node.id()).collect();
     let mut hashes = cluster.hashes.iter();
@@ -245,7 +237,7 @@ pub(crate) fn not_compared(cluster: &Cluster) -> Vec<Finding> {
         Level::Note,
         "It is unknown whether all members have the same data",
         lines.join("\n"),
-        match failed.all(|(_, error)| is_denied(error)) {
+        match all_denied {
             true if is_withheld => NAME_ALL_MEMBERS,
             true => "Only a user with the role root can compare them:  --user=root",
             false => {

@@ -13,6 +13,7 @@ use kv_client::Metrics;
 use kv_net::tls::{Cause, Summary};
 
 use super::*;
+use crate::cluster::HashError;
 
 /// Three healthy members. `m1` is the leader.
 fn healthy() -> Cluster {
@@ -109,7 +110,7 @@ fn issued_by(issuer: &str) -> Summary {
     }
 }
 
-fn hash(hash: u32, compact_revision: i64) -> Result<HashKvResponse, String> {
+fn hash(hash: u32, compact_revision: i64) -> Result<HashKvResponse, HashError> {
     Ok(HashKvResponse {
         hash,
         compact_revision,
