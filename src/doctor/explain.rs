@@ -10,7 +10,7 @@ use kv_api::etcdserverpb::{
     AuthRoleGetRequest, AuthUserGetRequest, AuthUserListRequest, StatusResponse,
 };
 use kv_client::{Client, Config};
-use kv_cmdline::{Diagnostics, Failure};
+use kv_cmdline::{Diagnostics, Failure, advice};
 
 use super::cluster::{Cluster, has_full_disk, own_certificate};
 use crate::size;
@@ -27,7 +27,7 @@ pub async fn explain(failure: Failure, config: Config) -> Failure {
         return failure;
     }
     let message = failure.message.clone().unwrap_or_default();
-    if message.contains("remote error: tls: ")
+    if advice::on_tls(&message).is_some_and(|row| row.cause.is_remote())
         && let Some((path, certificate)) = own_certificate(&config)
     {
         return failure.with_diagnostics(Diagnostics::new(format!("{path}: {certificate}")));
