@@ -104,10 +104,9 @@ impl Dialer {
         let stream = Stream::connect(&to.address, self.from).await?;
         let (unverified, host) = (Arc::new(self.tls.unverified()), to.address.host());
         let stream = unverified.connect(stream, &host, false).await?;
-        let presented = stream
-            .certificate()
-            .unwrap_or_else(|| Err("no certificate".into()));
-        presented.map_err(io::Error::other)
+        let chain = stream.get_ref().1.peer_certificates();
+        let chain = chain.ok_or_else(|| io::Error::other("no certificate"))?;
+        Summary::of(chain).map_err(io::Error::other)
     }
 
     /// Opens a connection for HTTP/2 or HTTP/1.1.
@@ -122,7 +121,8 @@ impl Dialer {
                 stream.set_ack_timeout(timeout)?;
             }
             if to.is_secure {
-                self.tls.connect(stream, &to.address.host(), http2).await
+                let stream = self.tls.connect(stream, &to.address.host(), http2).await?;
+                Ok(Stream::Tls(stream))
             } else {
                 Ok(stream)
             }

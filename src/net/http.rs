@@ -206,20 +206,22 @@ impl Connection {
         let Some(tls) = self.tls.take() else {
             return Ok(());
         };
+        let ip = stream.remote();
         let accepted = tokio::select! {
-            accepted = tls.accept(stream, &self.remote, deadline) => accepted,
+            accepted = tls.accept(stream, ip, &self.remote, deadline) => accepted,
             () = self.stop.cancelled() => None,
         };
-        let Some(mut accepted) = accepted else {
+        let Some(accepted) = accepted else {
             return Ok(());
         };
         self.remote = self.remote.secure(accepted.common_name);
+        let mut stream = Stream::Tls(accepted.stream);
         let spoken = match accepted.http2 {
             Some(true) => Protocol::Http2,
             Some(false) => Protocol::Http1,
-            None => self.greet(&mut accepted.stream).await?,
+            None => self.greet(&mut stream).await?,
         };
-        self.speak_as(spoken, accepted.stream).await
+        self.speak_as(spoken, stream).await
     }
 
     async fn speak_as(self, spoken: Protocol, stream: Stream) -> Result<(), Failure> {

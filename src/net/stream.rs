@@ -14,7 +14,6 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio_rustls::TlsStream;
 
-use super::tls::Summary;
 use super::url::Address;
 use super::{hosts, tls};
 
@@ -81,14 +80,6 @@ impl Stream {
                 Ok(seen)
             }
         }
-    }
-
-    /// Returns the peer's certificate, if it has presented one.
-    pub(crate) fn certificate(&self) -> Option<Result<Summary, String>> {
-        let Stream::Tls(stream) = self else {
-            return None;
-        };
-        stream.get_ref().1.peer_certificates().map(Summary::of)
     }
 
     /// Returns the peer's IP address. `None` for a Unix socket.

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::hash::BuildHasher;
 use std::io;
+use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -11,6 +12,7 @@ use parking_lot::Mutex;
 use rustls::crypto::aws_lc_rs::Ticketer;
 use rustls::pki_types::UnixTime;
 use rustls::{HandshakeKind, ServerConfig};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tokio_rustls::{LazyConfigAcceptor, TlsStream};
 use tracing::{debug, warn};
@@ -21,7 +23,6 @@ use super::reloading::Reloading;
 use super::verify::{ClientVerifier, Trusted};
 use super::{HTTP_1, HTTP_2, Options, Settings, address, errors, files, threads, verify};
 use crate::Remote;
-use crate::stream::Stream;
 
 /// Minimum interval between log lines for rejections with the same host and reason. Members retry many times a second.
 const LOG_AGAIN_AFTER: Duration = Duration::from_secs(60);
@@ -70,8 +71,8 @@ struct LoadedServer {
 }
 
 /// The result of a successful handshake.
-pub(crate) struct Accepted {
-    pub(crate) stream: Stream,
+pub(crate) struct Accepted<S> {
+    pub(crate) stream: Box<TlsStream<S>>,
     /// Whether ALPN selected HTTP/2; `None` if the client did not use ALPN.
     pub(crate) http2: Option<bool>,
     /// The common name of the client's certificate, if client certificate authentication is on.
@@ -144,14 +145,15 @@ impl Acceptor {
     }
 
     /// Performs the server side of a handshake. Logs the reason if it fails.
-    pub(crate) async fn accept(
+    pub(crate) async fn accept<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         self: &Arc<Acceptor>,
-        stream: Stream,
+        stream: S,
+        remote: Option<IpAddr>,
         client: &Remote,
         deadline: Instant,
-    ) -> Option<Accepted> {
+    ) -> Option<Accepted<S>> {
         let (from, mut server_name) = (client.address.as_str(), String::new());
-        let accepted = self.try_accept(stream, &mut server_name);
+        let accepted = self.try_accept(stream, remote, &mut server_name);
         let error = match threads::until(deadline, accepted).await {
             Ok(accepted) => return Some(accepted),
             Err(error) => error,
@@ -208,12 +210,12 @@ impl Acceptor {
         true
     }
 
-    async fn try_accept(
+    async fn try_accept<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         self: &Arc<Acceptor>,
-        stream: Stream,
+        stream: S,
+        remote: Option<IpAddr>,
         server_name: &mut String,
-    ) -> io::Result<Accepted> {
-        let remote = stream.remote();
+    ) -> io::Result<Accepted<S>> {
         let own = self.clone();
         let handshake = async move {
             let hello = LazyConfigAcceptor::new(Default::default(), stream).await?;
@@ -244,7 +246,7 @@ impl Acceptor {
             }
         }
         Ok(Accepted {
-            stream: Stream::Tls(Box::new(TlsStream::Server(stream))),
+            stream: Box::new(TlsStream::Server(stream)),
             http2,
             common_name,
         })

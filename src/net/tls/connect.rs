@@ -10,7 +10,7 @@ use std::time::SystemTime;
 
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ProtocolVersion};
-use tokio::io::{AsyncRead, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 use tokio_rustls::{TlsConnector, TlsStream, client};
 
@@ -19,7 +19,6 @@ use super::files::Pair;
 use super::reloading::Reloading;
 use super::verify::{ServerVerifier, Trusted};
 use super::{HTTP_1, HTTP_2, Options, Port, Settings, TIMEOUT, errors, files, threads, verify};
-use crate::stream::Stream;
 
 /// Opens TLS connections. Reads its files on first use, because most programs never need them.
 #[derive(Debug, Default)]
@@ -77,12 +76,12 @@ impl Connector {
     }
 
     /// Performs the client side of a handshake with the server `host`.
-    pub(crate) async fn connect(
+    pub(crate) async fn connect<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         self: &Arc<Connector>,
-        stream: Stream,
+        stream: S,
         host: &str,
         http2: bool,
-    ) -> io::Result<Stream> {
+    ) -> io::Result<Box<TlsStream<S>>> {
         let host = match &self.options.server_name[..] {
             "" => host,
             name => name,
@@ -113,7 +112,7 @@ impl Connector {
             let mismatch = Mismatch::of(&error).filter(|_| is_member);
             io::Error::new(error.kind(), errors::Handshake { error, mismatch })
         })?;
-        Ok(Stream::Tls(Box::new(TlsStream::Client(stream))))
+        Ok(Box::new(TlsStream::Client(stream)))
     }
 }
 
@@ -121,7 +120,9 @@ impl Connector {
 ///
 /// With TLS 1.3, a rejection arrives after the handshake. A request that is sent meanwhile can fail with a connection
 /// reset, which hides the reason. An HTTP/1 server sends no data before a request, so the read consumes nothing.
-async fn wait_for_acceptance(stream: &mut client::TlsStream<Stream>) -> io::Result<()> {
+async fn wait_for_acceptance(
+    stream: &mut client::TlsStream<impl AsyncRead + AsyncWrite + Unpin>,
+) -> io::Result<()> {
     if stream.get_ref().1.protocol_version() != Some(ProtocolVersion::TLSv1_3) {
         return Ok(());
     }
