@@ -8,13 +8,13 @@ pub mod fence;
 pub mod json;
 pub mod method;
 mod peer;
-pub mod ranges;
+mod ranges;
 pub mod release;
 mod requests;
 pub mod snapshot;
 pub mod txn;
 
-pub use ranges::KeyRanges;
+pub use ranges::{KeyRanges, first_within};
 
 macro_rules! package {
     ($name:ident, $package:literal) => {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{ArgAction, Args, ValueEnum};
 use kv_client::{Client, Config};
 use kv_cmdline::terminal::Terminal;
-use kv_cmdline::{Failure, OWN, Voice, password};
+use kv_cmdline::{Failure, OWN, Voice, ask_password};
 use kv_net::{Dialer, tls};
 use kv_runtime::task;
 use kv_text::go;
@@ -128,7 +128,7 @@ impl Global {
     /// Prompts for the password if `--user` has none.
     pub(crate) fn complete(&mut self) -> Result<(), Failure> {
         if !self.user.is_empty() && !self.user.contains(':') {
-            let password = password::ask("Password: ")?;
+            let password = ask_password("Password: ")?;
             self.user = format!("{}:{password}", self.user);
         }
         Ok(())

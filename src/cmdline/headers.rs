@@ -10,7 +10,7 @@ static ENABLED: LazyLock<bool> = LazyLock::new(|| {
 });
 
 /// If enabled, prints each header of an HTTP/2 request on standard error, in the format of Go's server.
-pub fn show<B>(request: &Request<B>) {
+pub fn show_headers<B>(request: &Request<B>) {
     if request.version() != Version::HTTP_2 || !*ENABLED {
         return;
     }

@@ -6,7 +6,7 @@ use std::io::BufRead;
 use crate::failure::Failure;
 
 /// Prints `prompt` on standard output and reads a line. Disables echo if standard input is a terminal.
-pub fn ask(prompt: &str) -> Result<String, Failure> {
+pub fn ask_password(prompt: &str) -> Result<String, Failure> {
     crate::write(prompt.as_bytes())?;
     let hidden = EchoOff::start();
     let mut bytes = Vec::new();

@@ -2,7 +2,7 @@
 
 use std::io::BufRead;
 
-pub(crate) use kv_cmdline::password::ask as ask_password;
+pub(crate) use kv_cmdline::ask_password;
 use kv_cmdline::{Exit, Failure};
 use kv_text::go;
 

@@ -10,7 +10,7 @@ use kv_api::etcdserverpb::RangeRequest;
 use kv_api::keyed_methods;
 use kv_api::keyless_methods;
 use kv_client::Client;
-use kv_cmdline::headers;
+use kv_cmdline::show_headers;
 use kv_net::rpc::body::{refuse, reply};
 use kv_net::rpc::message::unpack_any;
 use kv_net::rpc::{Encoding, Method, head, message};
@@ -54,7 +54,7 @@ pub(crate) struct Front {
 
 impl Service for Front {
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
-        headers::show(&request);
+        show_headers(&request);
         if head::is_grpc(request.headers()) && request.version() == http::Version::HTTP_2 {
             self.answer(request, &remote).await
         } else {

@@ -14,10 +14,13 @@ pub mod resource_usage;
 pub mod signals;
 pub mod supervisor;
 pub mod sync;
-pub mod systemd;
+mod systemd;
 pub mod task;
 pub mod telemetry;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod threads;
-pub mod worker;
+mod worker;
+
+pub use systemd::notify_init;
+pub use worker::Worker;

@@ -5,11 +5,14 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
-pub mod catalog;
+mod catalog;
 pub mod checkpoint;
 pub mod disk;
-pub mod free_space;
+mod free_space;
 pub mod tables;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod wal;
+
+pub use catalog::Catalog;
+pub use free_space::FreeSpace;

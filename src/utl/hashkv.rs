@@ -4,9 +4,8 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use clap::Args;
-use kv_cmdline::grid::Grid;
 use kv_cmdline::parse::Line;
-use kv_cmdline::{Failure, Format, parse, progress};
+use kv_cmdline::{Failure, Format, Grid, parse, progress};
 use kv_ctl::{JsonStyle, Page, Render};
 use kv_state::mvcc::HashKv;
 use serde_json::{Value, json};

@@ -4,8 +4,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use kv_cmdline::grid::Grid;
-use kv_cmdline::{Failure, Format, parse, progress};
+use kv_cmdline::{Failure, Format, Grid, parse, progress};
 use kv_ctl::{JsonStyle, Page, Render};
 use kv_net::Url;
 use kv_raft::{InitialCluster, InitialFlags};

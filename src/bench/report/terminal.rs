@@ -3,9 +3,8 @@
 use std::fmt::Write;
 
 use hdrhistogram::Histogram;
-use kv_cmdline::grid::Grid;
-use kv_cmdline::table;
 use kv_cmdline::terminal::Terminal;
+use kv_cmdline::{Grid, table};
 use kv_text::human_size;
 
 use super::{Outcome, Part};

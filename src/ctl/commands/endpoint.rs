@@ -9,8 +9,7 @@ use kv_api::etcdserverpb::{
     StatusRequest, StatusResponse,
 };
 use kv_client::Client;
-use kv_cmdline::grid::Grid;
-use kv_cmdline::{Failure, Format, progress};
+use kv_cmdline::{Failure, Format, Grid, progress};
 use kv_runtime::task;
 use kv_text::{format_duration, go};
 use serde_json::{Value, json};

@@ -7,8 +7,7 @@ use kv_api::etcdserverpb::{
     Member as MemberRecord, MemberAddRequest, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, ResponseHeader,
 };
-use kv_cmdline::grid::Grid;
-use kv_cmdline::{Failure, Format, Voice};
+use kv_cmdline::{Failure, Format, Grid, Voice};
 use kv_net::Url;
 use kv_text::go;
 use prost::Message;

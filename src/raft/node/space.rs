@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kv_runtime::blocking::blocking;
-use kv_storage::free_space::FreeSpace;
+use kv_storage::FreeSpace;
 use tracing::{info, warn};
 
 use super::Node;

@@ -10,11 +10,10 @@ use kv_api::kvpb::ReadIndex;
 use kv_base::Fault;
 use kv_state::machine::Machine;
 use kv_storage::disk::Disk;
-use kv_storage::free_space::FreeSpace;
 use kv_storage::tables::Tables;
 use kv_storage::tables::successor;
-use kv_storage::wal;
 use kv_storage::wal::{Recovered, Wal};
+use kv_storage::{FreeSpace, wal};
 use tracing::{info, warn};
 
 use super::data_dir::DataDir;

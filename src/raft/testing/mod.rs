@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use kv_base::{Fault, tables};
 use kv_runtime::testing::wait::{holds_within, inject_delay_async};
-use kv_storage::catalog::Catalog;
+use kv_storage::Catalog;
 use kv_storage::disk::{DirLock, Disk, File, RealDisk};
 use openraft::base::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

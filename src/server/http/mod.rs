@@ -41,7 +41,7 @@ impl Service for Router {
     }
 
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
-        kv_cmdline::headers::show(&request);
+        kv_cmdline::show_headers(&request);
         // Over TLS, browsers also use HTTP/2, so only the content type identifies a gRPC call.
         let grpc = request.version() == Version::HTTP_2
             && (!remote.is_secure || head::is_grpc(request.headers()));

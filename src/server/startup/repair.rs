@@ -13,8 +13,8 @@ use kv_raft::Node;
 use kv_raft::admission::PeerPort;
 use kv_raft::repair::{REMEDY, Repair};
 use kv_runtime::clock::{Clock, RealClock};
+use kv_storage::FreeSpace;
 use kv_storage::disk::RealDisk;
-use kv_storage::free_space::FreeSpace;
 use tracing::{error, info, warn};
 
 use super::late_disk::Directories;

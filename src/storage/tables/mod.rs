@@ -22,8 +22,7 @@ use bytes::Bytes;
 use kv_base::Fault;
 use kv_base::tables::{Batch, Budget, Pair, Records, Result, Table, View};
 use kv_metrics as metrics;
-use kv_runtime::process_memory;
-use kv_runtime::worker::Worker;
+use kv_runtime::{Worker, process_memory};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 pub(crate) use self::files::DB;

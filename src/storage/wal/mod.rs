@@ -11,7 +11,7 @@
 //! Only the active segment stays open; the others are open only while they are read. So the number of open files does
 //! not grow with the log.
 //!
-//! A simulation has no writer thread: see [`kv_runtime::worker::Worker`].
+//! A simulation has no writer thread: see [`kv_runtime::Worker`].
 
 mod index;
 mod record;

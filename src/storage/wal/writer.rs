@@ -12,7 +12,7 @@ use bytes::Bytes;
 use kv_base::Fault;
 use kv_base::tables::Result;
 use kv_metrics as metrics;
-use kv_runtime::worker::Worker;
+use kv_runtime::Worker;
 use kv_text as text;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 

@@ -14,8 +14,7 @@ use kv_api::mvccpb::KeyValue;
 use kv_client::Client;
 use kv_client::history::{Keys, bounds};
 use kv_cmdline::complete::keys::group;
-use kv_cmdline::grid::Grid;
-use kv_cmdline::{Failure, Format, Voice, progress, table, terminal};
+use kv_cmdline::{Failure, Format, Grid, Voice, progress, table, terminal};
 use kv_text::human_size;
 use serde_json::{Value, json};
 

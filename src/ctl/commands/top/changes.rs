@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use kv_client::history::Keys;
 use kv_client::{Client, Watcher};
+use kv_cmdline::Grid;
 use kv_cmdline::complete::keys::group;
-use kv_cmdline::grid::Grid;
 use kv_runtime::task;
 use kv_runtime::task::Task;
 use kv_text::human_size;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use kv_api::etcdserverpb::StatusResponse;
-use kv_cmdline::grid::Grid;
+use kv_cmdline::Grid;
 use kv_doctor::{Cluster, Load, MemberProbe};
 use kv_text::human_size;
 

@@ -17,9 +17,8 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
-use kv_api::ranges::first_within;
 use kv_api::txn::MAX_DEPTH;
-use kv_api::{KeyRange, KeyRanges};
+use kv_api::{KeyRange, KeyRanges, first_within};
 use kv_base::tables::Batch;
 use kv_metrics as metrics;
 
