@@ -30,7 +30,7 @@ pub(crate) const SNAP_DIR: &str = "member/snap";
 pub(crate) const WAL_DIR: &str = "member/wal";
 
 /// The buckets of the database, in the order of their names.
-pub mod bucket {
+mod bucket {
     /// Each key is an encoded `AlarmMember`. The values are empty.
     pub(crate) const ALARM: &[u8] = b"alarm";
     /// The bucket with the keys [`super::key::AUTH_ENABLED`] and [`super::key::AUTH_REVISION`].
@@ -53,7 +53,7 @@ pub mod bucket {
 }
 
 /// The fixed keys of the buckets `meta`, `auth` and `cluster`. Numbers are big-endian.
-pub mod key {
+mod key {
     /// The index of the last applied entry. In the bucket `meta`.
     pub(crate) const CONSISTENT_INDEX: &[u8] = b"consistent_index";
     /// The term of the last applied entry. In the bucket `meta`, since etcd 3.5.

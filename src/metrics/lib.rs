@@ -92,7 +92,7 @@ macro_rules! table {
         $(pub static $name: LazyLock<$kind> = LazyLock::new(|| $make);)*
 
         /// Registers every metric, so that unused ones are exported as zero.
-        pub fn register_all() {
+        fn register_all() {
             $(LazyLock::force(&$name);)*
         }
     };

@@ -162,7 +162,7 @@ impl Flow {
     }
 
     /// Records the time that a thread has worked for this flow.
-    pub fn note_work(&self, time: Duration) {
+    fn note_work(&self, time: Duration) {
         self.metrics.work_seconds.inc_by(time.as_secs_f64());
     }
 }

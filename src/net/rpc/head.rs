@@ -17,7 +17,7 @@ pub const API_VERSION: HeaderName = HeaderName::from_static("client-api-version"
 pub(crate) const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 pub const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 pub const STATUS: HeaderName = HeaderName::from_static("grpc-status");
-pub const TOKEN: HeaderName = HeaderName::from_static("token");
+const TOKEN: HeaderName = HeaderName::from_static("token");
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// Chooses the format of a snapshot: `kv` or `etcd`.

@@ -60,7 +60,7 @@ impl Data {
         self
     }
 
-    pub fn is_charged(&self) -> bool {
+    pub(crate) fn is_charged(&self) -> bool {
         self.charge.is_some()
     }
 
