@@ -1,4 +1,8 @@
 //! Opens a member's log, tables and state machine, and checks that they belong together.
+//!
+//! - The data directory is locked before the log and the tables are opened, and unlocked after they are closed.
+//! - Tables without a log are a fault, and so are log entries without tables. Neither starts as an empty member.
+//! - If a log exists, the IDs of the member and the cluster come from the log, and not from the flags.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

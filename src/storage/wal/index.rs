@@ -1,4 +1,10 @@
 //! The in-memory index of the log: the file and offset of each entry, and the durable index.
+//!
+//! - The entries have no gaps: `slots[n]` locates the entry `first + n`. A truncation removes slots from the back, and a
+//!   purge from the front.
+//! - The segments in `files` have consecutive sequence numbers. A new entry is in the last one.
+//! - The durable index rises only after a sync, and falls as soon as a truncation is queued.
+//! - A reader holds no lock while it reads a file. A failed read is no fault if a purge has removed the segment meanwhile.
 
 use std::collections::VecDeque;
 use std::ops::Range;
