@@ -59,7 +59,7 @@ impl Store {
         if cost == 0 || quota.is_none_or(|quota| node.size().saturating_add(cost) < quota) {
             return Ok(());
         }
-        // Check the permission first: the NOSPACE alarm stops all writes, so only a user who may write can raise it.
+        // Check the permission first: the NOSPACE alarm stops all writes, so raising it requires write access.
         let allowed = self.allow(|machine| machine.check_access(who, &command()));
         if allowed.await.is_err() || self.shared.quota.raise_alarm(node, cost).await {
             return Err(ApiError::NoSpace.into());
