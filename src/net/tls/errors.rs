@@ -30,7 +30,7 @@ const UNSUPPORTED: [(&str, &str); 3] = [
 ];
 
 /// A client's handshake has failed with this error.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) struct Handshake {
     pub(crate) error: io::Error,
     pub(crate) mismatch: Option<Mismatch>,
@@ -53,8 +53,6 @@ impl fmt::Display for Handshake {
         }
     }
 }
-
-impl std::error::Error for Handshake {}
 
 /// Why a client and a server cannot agree on TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,16 +140,9 @@ pub fn mismatch(error: &io::Error) -> Option<Mismatch> {
 }
 
 /// An error of an established connection, with Go's text.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{}", reason(.0))]
 struct Reworded(Error);
-
-impl fmt::Display for Reworded {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&reason(&self.0))
-    }
-}
-
-impl std::error::Error for Reworded {}
 
 /// Returns the reason and advice if a request to another member has failed because either side rejected a certificate.
 pub fn refusal(error: &io::Error) -> Option<String> {
@@ -177,16 +168,9 @@ pub fn refusal(error: &io::Error) -> Option<String> {
 }
 
 /// The certificate with this serial number is on the revocation list.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("transport: certificate serial {0} revoked")]
 pub(crate) struct RevokedSerial(pub String);
-
-impl fmt::Display for RevokedSerial {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "transport: certificate serial {} revoked", self.0)
-    }
-}
-
-impl std::error::Error for RevokedSerial {}
 
 fn inner<E: std::error::Error + 'static>(error: &io::Error) -> Option<&E> {
     error.get_ref()?.downcast_ref()
