@@ -54,7 +54,12 @@ impl Stream {
     }
 
     pub(crate) fn unix(stream: UnixStream) -> Stream {
-        Stream::Unix(PeekableUnix::new(stream))
+        Stream::Unix(PeekableUnix {
+            first: [0; FIRST_BYTES],
+            taken: 0,
+            seen: 0,
+            stream,
+        })
     }
 
     /// Connects to `address`, from the local address `from` if it is given.
@@ -131,11 +136,12 @@ async fn connect_to(address: SocketAddr, from: Option<IpAddr>) -> io::Result<Tcp
     socket.connect(address).await
 }
 
+/// Runs `$work` on the writer of a stream. The peeked bytes of a Unix socket concern only reads.
 macro_rules! each {
     ($stream:expr, $io:ident => $work:expr) => {
         match $stream.get_mut() {
             Stream::Tcp($io) => $work,
-            Stream::Unix($io) => $work,
+            Stream::Unix(PeekableUnix { stream: $io, .. }) => $work,
             Stream::Tls($io) => $work,
         }
     };
@@ -199,15 +205,6 @@ pub struct PeekableUnix {
 }
 
 impl PeekableUnix {
-    fn new(stream: UnixStream) -> PeekableUnix {
-        PeekableUnix {
-            first: [0; FIRST_BYTES],
-            taken: 0,
-            seen: 0,
-            stream,
-        }
-    }
-
     async fn peek(&mut self, first: &mut [u8; FIRST_BYTES]) -> io::Result<usize> {
         if self.seen < FIRST_BYTES {
             let read = self.stream.read(&mut self.first[self.seen..]).await?;
@@ -235,32 +232,6 @@ impl AsyncRead for PeekableUnix {
         buffer.put_slice(&left[..take]);
         self.taken += take;
         Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for PeekableUnix {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
     }
 }
 
