@@ -82,12 +82,6 @@ pub fn resident() -> usize {
     bytes.unwrap_or_else(|| LAST.load(SeqCst)) as usize
 }
 
-/// Returns the bytes that one short task may allocate now without a charge: up to 90 % of the limit, so that writes are
-/// not rejected, but at least a thirty-second of it.
-pub fn spare() -> usize {
-    (limit() / 10 * 9).saturating_sub(used()).max(limit() / 32)
-}
-
 /// Returns the bytes that a deletion may allocate now. It may use the reserve, and exceed the limit.
 pub fn spare_for_deletion() -> usize {
     let ceiling = limit().saturating_add(HEADROOM.load(SeqCst));
