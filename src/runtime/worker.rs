@@ -18,16 +18,18 @@ pub struct Worker {
     turns: Option<SimScheduler>,
 }
 
-impl Worker {
+impl Default for Worker {
     /// Creates a worker that is not started yet. It gets no thread in a simulation, that is, if the calling thread has
     /// a [`SimScheduler`].
-    pub fn new() -> Worker {
+    fn default() -> Worker {
         Worker {
             thread: Mutex::default(),
             turns: SimScheduler::current(),
         }
     }
+}
 
+impl Worker {
     /// Starts the thread, except in a simulation. `work` is its main loop.
     pub fn start(&self, name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
         if self.turns.is_none() {
@@ -50,12 +52,6 @@ impl Worker {
         }
         let thread = self.thread.lock().take();
         thread.map_or(Ok(()), JoinHandle::join)
-    }
-}
-
-impl Default for Worker {
-    fn default() -> Worker {
-        Worker::new()
     }
 }
 

@@ -165,7 +165,7 @@ impl Tables {
             ended: OnceLock::new(),
             due: Mutex::new(None),
             wake: Condvar::new(),
-            worker: Worker::new(),
+            worker: Worker::default(),
         });
         let for_thread = shared.clone();
         let started = shared.worker.start("tables", move || for_thread.run());

@@ -58,7 +58,7 @@ impl Wal {
             work: Condvar::new(),
             drained: Condvar::new(),
             writer: Mutex::new(writer),
-            worker: Worker::new(),
+            worker: Worker::default(),
             fatal,
         });
         let for_worker = shared.clone();
