@@ -379,6 +379,7 @@ impl Cluster {
     /// Fetches status, metrics and alarms. This reads no keys, so it can run every second.
     pub async fn sample(config: &Config) -> Cluster {
         let (cluster, alarms) = tokio::join!(Cluster::ask(config, true), alarms(config));
+        let alarms = alarms.unwrap_or_default();
         Cluster { alarms, ..cluster }
     }
 
@@ -733,15 +734,9 @@ async fn read(config: &Config) -> kv_client::Result<Duration> {
     Ok(start.elapsed())
 }
 
-async fn alarms(config: &Config) -> Vec<AlarmMember> {
-    let asked = async {
-        connect(config)
-            .await?
-            .maintenance()
-            .alarm(AlarmRequest::default())
-            .await
-    };
-    asked.await.map(|answer| answer.alarms).unwrap_or_default()
+async fn alarms(config: &Config) -> kv_client::Result<Vec<AlarmMember>> {
+    let maintenance = connect(config).await?.maintenance();
+    Ok(maintenance.alarm(AlarmRequest::default()).await?.alarms)
 }
 
 async fn auth_enabled(config: &Config) -> kv_client::Result<bool> {
