@@ -31,16 +31,6 @@ enum Command {
     Follow(follow::Follow),
 }
 
-impl Command {
-    async fn run(self, globals: &Globals, context: &mut Context) -> Result<(), Failure> {
-        match self {
-            Command::Plan(command) => command.run(context).await,
-            Command::Check(command) => command.run(globals).await,
-            Command::Follow(command) => command.run(context).await,
-        }
-    }
-}
-
 /// Returns the clap definitions, for help, completion and the manual page.
 pub fn command() -> clap::Command {
     Adopt::command()
@@ -57,5 +47,10 @@ fn run(args: &[OsString]) -> Result<(), Failure> {
     let Some(Adopt { globals, command }) = driver::read(&line, parse::check_extra_words)? else {
         return Ok(());
     };
-    driver::block_on(command.run(&globals, &mut Context::new(Voice::Own, &line)))
+    let mut context = Context::new(Voice::Own, &line);
+    match command {
+        Command::Plan(plan) => driver::block_on(plan.run(&mut context)),
+        Command::Check(check) => driver::block_on(check.run(&globals)),
+        Command::Follow(follow) => driver::block_on(follow.run(&mut context)),
+    }
 }
