@@ -86,11 +86,6 @@ impl Error {
         self.refusal() == Some(refusal)
     }
 
-    /// Returns true if the request never left this process, so that even a write can be retried.
-    pub(crate) fn is_unsent(&self) -> bool {
-        self.kind() == StatusKind::Unlisted(Unlisted::NotSent)
-    }
-
     /// Returns true if the request or its response exceeds a size limit of the server or of gRPC.
     pub fn is_too_large(&self) -> bool {
         self.is(ApiError::RequestTooLarge) || self.kind() == StatusKind::SizeLimit

@@ -13,7 +13,8 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use http::uri::PathAndQuery;
-use kv_api::error::{ApiError, Detailed};
+use kv_api::error::Unlisted::NotSent;
+use kv_api::error::{ApiError, Detailed, StatusKind};
 use kv_api::etcdserverpb::AuthenticateResponse;
 use kv_api::method::RetryPolicy;
 use kv_api::release::CLUSTER_VERSION;
@@ -330,7 +331,8 @@ impl Channel {
             // The caller's deadline has not passed, so the server's own timeout expired. Retry only idempotent calls.
             // etcd's client retries every call here, even a write that was already applied.
             Code::DeadlineExceeded | Code::Cancelled => repeatable,
-            Code::Unavailable => repeatable || error.is_unsent(),
+            // If the request never left this process, even a write can be retried.
+            Code::Unavailable => repeatable || error.kind() == StatusKind::Unlisted(NotSent),
             _ => false,
         }
     }
