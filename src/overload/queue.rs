@@ -53,7 +53,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Returns the next item of each flow, in fair order.
-    pub fn heads(&self) -> impl Iterator<Item = &(Arc<Account>, T)> {
+    pub(crate) fn heads(&self) -> impl Iterator<Item = &(Arc<Account>, T)> {
         let flows = self.flows.waiting();
         flows.filter_map(|accounts| accounts.waiting().next()?.front())
     }

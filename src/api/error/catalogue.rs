@@ -39,7 +39,7 @@ macro_rules! refusals {
             }
 
             /// Finds a refusal by its text.
-            pub fn from_text(text: &str) -> Option<$list> {
+            pub(crate) fn from_text(text: &str) -> Option<$list> {
                 let mut all = $list::ALL.iter().copied();
                 all.find(|refusal| refusal.text() == text)
             }
