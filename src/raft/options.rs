@@ -13,6 +13,7 @@ use kv_storage::wal;
 use super::config::Timing;
 use super::fatal::Fatal;
 use super::initial::InitialFlags;
+use super::log::Hook;
 use super::peers::wire::Connect;
 
 #[derive(Clone, Debug)]
@@ -120,8 +121,6 @@ pub struct Environment {
     /// Runs before the first entry of a leader is appended, and so before this member helps to commit one. It may block.
     pub before_first_append: Option<Hook>,
 }
-
-pub(crate) type Hook = Arc<dyn Fn() + Send + Sync>;
 
 impl Environment {
     /// Uses the real clock and disk. A fatal fault exits the process.

@@ -38,7 +38,6 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use self::entry::{Entry, LogId, Membership, Payload, Peer, Types, Vote};
-use crate::options::Hook;
 
 /// How many bytes of log entries are read at once during startup.
 const SCAN_BYTES: usize = 4 << 20;
@@ -577,6 +576,8 @@ pub(crate) struct LogStore {
     pub(crate) log: Arc<Log>,
     pub(crate) before_first_append: Option<Hook>,
 }
+
+pub(crate) type Hook = Arc<dyn Fn() + Send + Sync>;
 
 impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> io::Result<Vec<Entry>>
