@@ -2,6 +2,7 @@
 
 use futures_util::StreamExt;
 use kv_base::tables::View;
+use kv_runtime::blocking::SimScheduler;
 use kv_storage::wal;
 use kv_storage::wal::Wal;
 use openraft::network::RPCOption;
@@ -113,27 +114,15 @@ async fn proposals_survive_leader_failure_and_apply_exactly_once() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stopped_leader_is_replaced_before_the_election_timeout() {
+    SimScheduler::set(Some(SimScheduler::new(|| Duration::ZERO)));
     let (scratch, net) = (Scratch::new(), Net::default());
-    let mut nodes = Vec::new();
-    for number in 1..=3 {
-        let mut options = scratch.options();
-        options.data_dir.push(number.to_string());
-        options.timing.election = Duration::from_secs(5);
-        options.initial.name = format!("m{number}");
-        options.initial.cluster =
-            InitialCluster::parse("m1=http://a:1,m2=http://a:2,m3=http://a:3");
-        options.initial.advertise_peer_urls =
-            Url::parse_list(&format!("http://a:{number}")).expect("a URL");
-        nodes.push(net.start(options).await);
-    }
-    let elect = nodes[0].raft().trigger().elect(false).await;
-    elect.expect("openraft is running");
-    until("a leader", || nodes.iter().any(Node::is_leader)).await;
+    let slow = |options: &mut Options| options.timing.election = Duration::from_secs(5);
+    let mut nodes = net.found_with(&scratch, 3, slow).await;
     put_at(&nodes[2], "k", "v").await;
     let failed = nodes.remove(leader(&nodes).await);
-    let start = std::time::Instant::now();
+    let start = tokio::time::Instant::now();
     net.stop(failed).await;
     put_at(&nodes[0], "k", "w").await;
     put_at(&nodes[1], "k", "x").await;

@@ -76,7 +76,8 @@ async fn leader_with_a_slow_disk_appends_no_entry_while_its_log_has_a_backlog() 
     let (disks, mut nodes) = ([(); 3].map(|()| Held::default()), Vec::new());
     for (index, disk) in disks.iter().enumerate() {
         let mut options = founder(&scratch, index + 1, 3);
-        long_election_timeout(&mut options);
+        // A leader whose disk stalls for a few election timeouts hands over.
+        options.timing.election = Duration::from_secs(60);
         nodes.push(net.start_on(Arc::new(disk.clone()), options).await);
     }
     let first = leader(&nodes).await;
@@ -84,18 +85,17 @@ async fn leader_with_a_slow_disk_appends_no_entry_while_its_log_has_a_backlog() 
     put_at(leader, "k", "v").await;
 
     disk.writes.store(true, Ordering::SeqCst);
-    // The leader transfers its leadership if this takes more than a few seconds.
-    while leader.is_leader() && !leader.log().has_backlog() {
+    while !leader.log().has_backlog() {
         put_at(leader, "k", &value).await;
     }
-    let (last, term) = (leader.status().last_index, leader.term());
+    let last = leader.status().last_index;
     {
         let mut next = std::pin::pin!(put_at(leader, "k", &value));
         let heartbeats = leader.appends().0 + 10;
         tokio::select! {
-            _ = &mut next => assert_ne!(leader.term(), term, "the put did not wait"),
+            _ = &mut next => panic!("the put did not wait"),
             () = until("heartbeats", || leader.appends().0 >= heartbeats) => {
-                assert!(leader.status().last_index == last || leader.term() != term);
+                assert_eq!(leader.status().last_index, last);
                 disk.writes.store(false, Ordering::SeqCst);
                 next.await;
             }
