@@ -50,6 +50,9 @@ class Results:
         numbers = sorted(int(it[1]) for it in parts if it[0] == scenario and it[1].isdigit() and it[2] == name)
         return {number: self.get(f"{scenario}.{number}.{name}", server) for number in numbers}
 
+    def without(self, scenarios):
+        return Results(self.raw | {"trials": [trial for trial in self.trials if trial["scenario"] not in scenarios]})
+
     def distinct(self, field, server="kv"):
         return ", ".join(dict.fromkeys(trial[field] for trial in self.trials if trial["server"] == server)) or "–"
 
@@ -59,7 +62,8 @@ def merge(runs):
     trials = []
     for run in runs:
         replaced = {(trial["scenario"], trial["server"]) for trial in run["trials"]}
-        trials = [trial for trial in trials if (trial["scenario"], trial["server"]) not in replaced] + run["trials"]
+        trials = [trial for trial in trials if (trial["scenario"], trial["server"]) not in replaced]
+        trials += [{"cpu": run["machine"]["cpu"]} | trial for trial in run["trials"]]
     return {**runs[-1], "quick": any(run["quick"] for run in runs), "trials": trials}
 
 

@@ -15,7 +15,7 @@ from rows import Row
 
 
 def trial(scenario, server, **figures):
-    return {"scenario": scenario, "server": server, "figures": figures}
+    return {"scenario": scenario, "commit": "abc", "server": server, "figures": figures}
 
 
 def raw(*trials):
