@@ -22,7 +22,7 @@ use kv_base::tables::Result;
 use kv_storage::disk;
 use kv_storage::disk::{Disk, RealDisk};
 use kv_text::quote_for_shell;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags, renameat_with, statx};
 use tracing::info;
 
 use super::{DATABASE, SNAP_DIR, WAL_DIR, database, wal};
@@ -80,6 +80,9 @@ impl Dirs {
     pub fn lock_out_etcd(&self) -> Result<()> {
         let [member, outdated] = [MEMBER, OUTDATED_DIR].map(|name| self.data.join(name));
         if member.is_dir() {
+            // etcd may have run in another container while this member was waiting for a leader.
+            let _lock = database::lock(&self.data.join(DATABASE));
+            self.check_one_history()?;
             self.check_outdated_dir()?;
             disk::replace_text(&RealDisk, &self.data, OUTDATED_DIR, NOTICE)?;
             // Swap the two in one step if the file system can, because etcd starts empty without `member`.
@@ -221,6 +224,13 @@ impl Dirs {
         if let Err(fault @ Fault::InUse(_)) = database::lock(&self.data.join(DATABASE)) {
             return Err(fault);
         }
+        let member = quote(&self.data.join(MEMBER));
+        if kv_storage::tables::exists(&RealDisk, &self.data.join(SNAP_DIR)) {
+            return Err(Fault::Diverged(format!(
+                "both {member} and {} have data of kv. Move the one that you want to new directories, and start there",
+                self.own().data.display()
+            )));
+        }
         let imported = self.marker()?;
         let (data, undo, removal) = (self.data.display(), self.undo(), self.removal(MEMBER));
         let change = match wal::read::fingerprint(&self.etcd_wal()) {
@@ -239,7 +249,7 @@ impl Dirs {
         }
         Err(Fault::Diverged(format!(
             "{change}, so each may have writes that the other lacks. Choose one history, the same on all members. To \
-             keep kv's data: {removal}. To import etcd's data again: {undo}"
+             keep kv's data: {removal} && touch {member}. To import etcd's data again: {undo}"
         )))
     }
 }
@@ -274,7 +284,10 @@ pub fn lost_data(dirs: &Dirs) -> Fault {
         dirs.data.display(),
         dirs.own().data.display(),
     );
-    if dirs.has_etcd_files() || dirs.data.join(OUTDATED_DIR).is_dir() {
+    if [MEMBER, OUTDATED_DIR]
+        .iter()
+        .any(|name| dirs.data.join(name).is_dir())
+    {
         text += ". To give up all writes since the import, on all members: ";
         text += &dirs.undo();
     }
@@ -297,11 +310,19 @@ pub fn check_target(dirs: &Dirs) -> Result<()> {
     }
     dirs.check_outdated_dir()?;
     // Require the same disk: in a container, only etcd's disk may be persistent, and every restart would then import
-    // again.
+    // again. A mount point also cannot be renamed.
     let disk = |path: &Path| path.metadata().map(|metadata| metadata.dev());
+    let member = statx(
+        CWD,
+        dirs.data.join(MEMBER),
+        AtFlags::SYMLINK_NOFOLLOW,
+        StatxFlags::empty(),
+    );
+    let is_mounted =
+        member.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT));
     match (disk(&dirs.data), disk(&dirs.data.join(SNAP_DIR))) {
-        (Ok(outer), Ok(inner)) if outer != inner => Err(Fault::WrongFiles(format!(
-            "etcd's database is on another disk than {}, where kv would store its files; mount that disk at the data \
+        (Ok(outer), Ok(inner)) if outer != inner || is_mounted => Err(Fault::WrongFiles(format!(
+            "etcd's database is on another disk or mount than {}, where kv would store its files; mount that disk at the data \
              directory, with etcd's files in its subdirectory member",
             own.display()
         ))),

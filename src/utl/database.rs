@@ -20,7 +20,7 @@ use kv_storage::tables::successor;
 use kv_storage::wal::Position;
 use kv_storage::{disk, wal};
 
-use super::etcd::EtcdFile;
+use super::etcd::{EtcdFile, check_not_moved};
 use super::saved::{Saved, Sha};
 
 /// Interval between attempts to lock a directory that is in use.
@@ -28,6 +28,7 @@ const RETRY: Duration = Duration::from_millis(100);
 
 /// Fails with Go's `stat` error if `path` does not exist.
 pub(crate) fn stat(path: &Path) -> Result<(), Failure> {
+    check_not_moved(path)?;
     fs::metadata(path).map(drop).map_err(|error| {
         let why = kv_cmdline::reason(&error);
         Failure::error(format!("stat {}: {why}", path.display()))
@@ -44,6 +45,7 @@ pub enum Database {
 impl Database {
     /// Opens the database at `path`. Waits up to `timeout` for a running member to stop; zero means no limit.
     pub fn open(path: &Path, timeout: Duration) -> Result<Database, Failure> {
+        check_not_moved(path)?;
         let refused = |error: io::Error| {
             let path = path.display().to_string();
             Failure::error(kv_cmdline::unreadable(&path, &error))

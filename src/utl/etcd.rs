@@ -1,7 +1,7 @@
 //! A file that etcd wrote: a snapshot, or the database of a stopped member.
 
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kv_base::Fault;
@@ -27,15 +27,10 @@ impl EtcdFile {
         database.check_without_log().map_err(failure)?;
         let log = path.parent().map(|snap| snap.with_file_name("wal"));
         let has_log = |log: &&Path| wal::read::files(log).is_ok_and(|files| !files.is_empty());
-        let data_dir = path
-            .ancestors()
-            .nth(3)
-            .filter(|_| path.ends_with("snap/db"));
-        let own = data_dir.map(|dir| dirs::own_dirs(dir, None).0);
-        if let Some(own) = own.filter(|own| Some(&**own) != data_dir) {
+        if let Some(current) = imported_as(path) {
             kv_cmdline::remark(format_args!(
                 "Warning: this database is outdated, because kv has imported it. The current one is {}.",
-                own.join(DATABASE).display()
+                current.display()
             ));
         } else if let Some(log) = log.as_deref().filter(has_log) {
             kv_cmdline::remark(format_args!(
@@ -59,4 +54,22 @@ impl EtcdFile {
 
 fn failure(fault: Fault) -> Failure {
     super::database::read_failure(fault.into())
+}
+
+/// Returns the path of kv's database, if `path` names etcd's database in an imported data directory.
+fn imported_as(path: &Path) -> Option<PathBuf> {
+    let data_dir = path.ancestors().nth(3)?;
+    let (own, _) = dirs::own_dirs(data_dir, None);
+    (path.ends_with("snap/db") && own != data_dir).then(|| own.join(DATABASE))
+}
+
+/// Fails if etcd's database was at `path` until an import.
+pub(crate) fn check_not_moved(path: &Path) -> Result<(), Failure> {
+    match imported_as(path) {
+        Some(current) if !path.exists() => Err(Failure::error(format!(
+            "kv has imported this database; use {}",
+            current.display()
+        ))),
+        _ => Ok(()),
+    }
 }

@@ -225,6 +225,39 @@ fn etcd_is_locked_out_once_kv_has_a_majority() {
 }
 
 #[test]
+fn writes_of_etcd_while_kv_waits_for_a_majority_are_noticed() {
+    let fixture = Fixture::new("three");
+    let mut first = spawn_member(&fixture, "ahead", "ahead");
+    ask_until(|| first.log(), |log| log.contains("serving peer traffic"));
+    fixture.sh(&format!(
+        "cp -r continued/member {}",
+        first.data_dir().display()
+    ));
+    let _second = spawn_member(&fixture, "behind", "behind");
+    assert!(first.wait_ready_or_end().is_err());
+    assert!(
+        first.log().contains("Choose one history"),
+        "{}",
+        first.log()
+    );
+    assert!(first.data_dir().join(DB).exists());
+}
+
+#[test]
+fn restored_data_in_place_of_etcds_files_is_not_ignored() {
+    let fixture = Fixture::new("3.6");
+    let mut server = fixture.server("early");
+    server.restart();
+    server.kill();
+    let data = server.data_dir();
+    fixture.sh(&format!(
+        "cd {}; rm member; mkdir member; cp -r kv/member/snap member",
+        data.display()
+    ));
+    assert_refused(&mut server, "have data of kv");
+}
+
+#[test]
 fn interrupted_lockout_of_etcd_is_completed() {
     let fixture = Fixture::new("3.6");
     let mut server = fixture.server("early");
@@ -458,14 +491,16 @@ fn full_disk_is_reported_before_the_import() {
 #[ignore = "full set: needs user namespaces"]
 fn database_on_another_disk_is_refused() {
     let fixture = Fixture::new("3.7");
-    let server = fixture.server("late");
-    let mount = format!(
-        "mount -t tmpfs none {0}/member && cp -r {1}/member {0} && exec \"$0\" \"$@\"",
-        server.data_dir().display(),
-        fixture.path("late").display()
-    );
-    let wrapper = ["unshare", "-rm", "sh", "-c", &mount].map(String::from);
-    assert_refused(&mut server.behind(wrapper.into()), "is on another disk");
+    let late = fixture.path("late/member").display().to_string();
+    for source in ["-t tmpfs none", "--bind member"] {
+        let server = fixture.server("late");
+        let mount = format!(
+            "(cd {} && mount {source} member && cp -r {late} .) && exec \"$0\" \"$@\"",
+            server.data_dir().display()
+        );
+        let wrapper = ["unshare", "-rm", "sh", "-c", &mount].map(String::from);
+        assert_refused(&mut server.behind(wrapper.into()), "is on another disk");
+    }
 }
 
 #[test]
