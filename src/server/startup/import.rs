@@ -56,7 +56,7 @@ pub(crate) async fn run(config: &Config) -> Result<(), Fault> {
 /// Ends the process if etcd cannot be locked out. The member must not help to commit a write while etcd could still start.
 pub(crate) fn lock_out_etcd(dirs: &Dirs) {
     if let Err(fault) = dirs.lock_out_etcd() {
-        error!(error = %fault, "stopping: cannot set etcd's outdated files aside");
+        error!(error = %fault, "stopping: cannot replace etcd's outdated directory");
         std::process::exit(1);
     }
 }
