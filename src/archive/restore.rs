@@ -5,19 +5,13 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use kv_client::history::{self, Point};
 use kv_cmdline::Failure;
+use kv_state::machine::founding::unused_revision;
 use kv_text::quote_for_shell;
 use kv_utl::scratch::Scratch;
 
 use super::catalog::{Catalog, Chain, History, Moment, start_of};
 use super::replay::Replayer;
 use super::{Archive, Error, Location, Result, now_ms, status};
-
-/// A restore skips this many revisions after the archived ones, as etcd's guide recommends.
-const REVISION_MARGIN: i64 = 1_000_000_000;
-
-/// It counts at least this many revisions for each millisecond since the start of 2026.
-const REVISIONS_PER_MS: i64 = 100;
-const EPOCH_MS: i64 = 1_767_225_600_000;
 
 /// Write a snapshot of the latest or of an earlier moment
 ///
@@ -114,23 +108,14 @@ pub(super) async fn restore(
     let is_for_etcd = request.is_for_etcd.unwrap_or(replayer.is_of_etcd);
     let (temporary, moment, keys) = replayer.save(is_for_etcd).await?;
     Scratch::publish(&temporary, file)?;
-    let bump = unused_revision(&catalog) - moment.revision;
+    let highest = catalog.chains.iter().map(|chain| chain.newest).max();
+    let bump = unused_revision(highest.unwrap_or(0), now_ms()) - moment.revision;
     Ok(Restored {
         moment,
         keys,
         is_for_etcd,
         bump,
     })
-}
-
-/// Returns a revision that no client has seen. It grows with time, faster than a cluster does, because the result of an
-/// earlier restore may never have been archived.
-fn unused_revision(catalog: &Catalog) -> i64 {
-    let highest = catalog.chains.iter().map(|chain| chain.newest).max();
-    highest
-        .unwrap_or(0)
-        .max(REVISIONS_PER_MS * (now_ms() - EPOCH_MS))
-        + REVISION_MARGIN
 }
 
 /// Returns the chain with the shortest way to the requested point, and that point.

@@ -328,6 +328,46 @@ async fn init_creates_one_cluster_for_the_members_that_wait() {
 
 #[tokio::test]
 #[ignore = "full set: slow"]
+async fn recovery_works_beside_running_members_and_overwrites_no_data() {
+    let dir = TempDir::new("join-recover");
+    let mut servers = with_one_configuration(&dir, 2);
+    let expect = |server: &Server, flag: &str, message: &str| {
+        let output = text(&server.run_with(flag));
+        assert!(output.contains(message), "{flag}: {output}");
+    };
+    let lose_disk = |server: &mut Server| {
+        server.kill();
+        fs::remove_dir_all(server.data_dir()).expect("a data directory");
+    };
+    let keys = async |server: &Server| eventually("a count", async || count(server).await).await;
+    assert!(servers[0].init().status.success());
+    servers.iter_mut().for_each(Server::restart);
+    until_voter(&servers, &servers[1]).await;
+    eventually("a put", async || put(&servers[1], "saved").await).await;
+    let file = format!("{}/saved.db", dir.path().display());
+    let url = servers[1].client_url();
+    let saved = run(&format!("kv snapshot save {file} --endpoints={url}"), false);
+    assert!(saved.status.success());
+    eventually("a put", async || put(&servers[1], "later").await).await;
+    let restore = format!("--recover-from={file}");
+    expect(&servers[0], "--recover", "has data; if");
+    expect(&servers[0], &restore, "this member has data");
+
+    lose_disk(&mut servers[1]);
+    servers[1].spawn();
+    expect(&servers[1], "--recover", "this member has no data");
+    expect(&servers[1], &restore, "has data; if");
+    expect(&servers[0], "--recover", "Recovered.");
+    assert_eq!(keys(&servers[1]).await, 2);
+
+    servers.iter_mut().for_each(lose_disk);
+    servers.iter_mut().for_each(Server::spawn);
+    expect(&servers[0], &restore, "Recovered.");
+    assert_eq!(keys(&servers[1]).await, 1);
+}
+
+#[tokio::test]
+#[ignore = "full set: slow"]
 async fn lone_member_beside_another_cluster_stops_and_keeps_its_files() {
     let dir = TempDir::new("join-lone");
     let mut servers = with_one_configuration(&dir, 2);

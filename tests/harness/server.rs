@@ -185,9 +185,14 @@ impl Server {
 
     /// Runs the member's command with `--init`, also beside the running member.
     pub fn init(&self) -> std::process::Output {
+        self.run_with("--init")
+    }
+
+    /// Runs the member's command with a flag that makes it exit.
+    pub fn run_with(&self, flag: &str) -> std::process::Output {
         let mut command = Command::new(binary());
         command
-            .args(["server", "--init"])
+            .args(["server", flag])
             .args(self.flags())
             .args(&self.args);
         command.output().expect("the program runs")

@@ -121,6 +121,9 @@ mod tests {
     fn join_needs_a_name_and_excludes_other_ways_to_start() {
         for (line, reason) in [
             ("--join=a", "--join needs --name"),
+            ("--name=b --recover", "need --join"),
+            ("--name=b --join=a --recover --init", "exclude --init"),
+            ("--name=b --join=a --recover-from=f --wal-dir=w", "excludes"),
             ("--name=b --join=a,", "empty address"),
             ("--name=b --join=ftp://a:1", "expected a peer URL"),
             ("--name=b --join=a --discovery-srv=x", "cannot be combined"),

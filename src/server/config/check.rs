@@ -75,6 +75,13 @@ fn bootstrap(typed: &FlagValues) -> Result<(), String> {
     if typed.init && (typed.join.is_empty() || typed.force_new_cluster) {
         return Err("--init needs --join with the addresses of all members, and excludes --force-new-cluster".into());
     }
+    let restores = !typed.recover_from.is_empty();
+    if (typed.recover || restores) && (typed.join.is_empty() || typed.init) {
+        return Err("--recover and --recover-from need --join with the addresses of all members, and exclude --init".into());
+    }
+    if restores && (typed.recover || !typed.wal_dir.is_empty()) {
+        return Err("--recover-from excludes --recover and --wal-dir; for a separate log, use kv utl snapshot restore".into());
+    }
     if !typed.join.is_empty() {
         if sources.contains(&true) {
             return Err("--join cannot be combined with --initial-cluster or discovery, which create a cluster; remove one of them".into());

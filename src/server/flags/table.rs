@@ -135,6 +135,8 @@ flags! {
     advertise_client: Vec<Url> = "advertise-client-urls", Urls, "http://localhost:2379", Full, CLUSTERING, "Client URLs of this member, as clients and other members reach it.";
     join: String = "join", Text, "", Full, CLUSTERING, "The members of the cluster, as peer URLs or host[:port],… Use the same list on all machines. A member without data waits for their cluster, and joins it. It replaces a dead member with its --name.";
     init: bool = "init", Bool, "false", Full, CLUSTERING, "Create the cluster of --join, and exit. Run it once, on one machine. It also works beside --config-file.";
+    recover: bool = "recover", Bool, "false", Full, CLUSTERING, "Remove all other members, and exit. Each other address of --join must answer that it has no data. It also works beside --config-file, and while the member runs.";
+    recover_from: String = "recover-from", Text, "", Full, CLUSTERING, "Like --recover, for a member without data: restore this snapshot in kv's format, with a revision that no client has seen.";
     discovery_url: String = "discovery", Text, "", Full, CLUSTERING, "Discovery URL: a directory in the v2 API of another cluster, where new members register.";
     discovery_proxy: String = "discovery-proxy", Text, "", Full, CLUSTERING, "HTTP proxy for requests to the discovery URL.";
     serves_discovery: bool = "serve-discovery", Bool, "false", Full, CLUSTERING, "Run a discovery service: /new?size=3 creates a discovery URL.";

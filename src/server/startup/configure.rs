@@ -61,9 +61,10 @@ pub(crate) fn configure(
     let typed = match config_file(&typed, &environment) {
         Some(path) => {
             let mut file = from_file(&path)?;
-            // These two are commands for one start, so they do not belong in the file. etcd ignores the second, and an
+            // These are commands for one start, so they do not belong in the file. etcd ignores the last one, and an
             // old service may still have it.
             file.init |= typed.init;
+            (file.recover, file.recover_from) = (typed.recover, typed.recover_from);
             file.force_new_cluster |= typed.force_new_cluster && voice != Voice::Etcd;
             file
         }

@@ -10,6 +10,7 @@ pub(crate) mod late_disk;
 pub(crate) mod listener;
 pub(crate) mod log_line;
 pub(crate) mod peer_port;
+mod recover;
 pub(crate) mod repair;
 pub(crate) mod running;
 
@@ -111,6 +112,7 @@ pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<Shut
         fault = running.serve(sockets.client, sockets.client_http) => Err(fault),
         fault = directories.restart_if_covered() => Err(fault),
         fault = meet_other_cluster(&member, &node), if !member.config.join.is_empty() => Err(fault),
+        fault = recover::restart_on_request(&member.config, &node) => Err(fault),
     };
     stopping.cancel();
     tokio::select! {
@@ -172,7 +174,7 @@ struct Started {
 
 /// Why no member runs.
 enum NotStarted {
-    /// `--init` has done its work.
+    /// `--init` or a recovery has done its work.
     Initialized,
     /// Discovery found the cluster full, and the fallback is to run as a proxy. Holds the cluster's member list.
     Full(String),
@@ -191,6 +193,10 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted>
         initialize(config).await?;
         return Err(NotStarted::Initialized);
     }
+    if config.recover || !config.recover_from.is_empty() {
+        recover::run(config).await?;
+        return Err(NotStarted::Initialized);
+    }
     let has_data = announce_data_dir(config);
     let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
     if config.reuse_port {
@@ -203,6 +209,7 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted>
     // a long startup.
     let listener = StartupListener::for_probes(&sockets.metrics, &tls.metrics_listener(config));
     let listener = listener.map_err(Fault::no_resource)?;
+    recover::wait(config).await;
     import::run(config).await?;
     let options = identify(config, &tls, &sockets.peer).await?;
     log_line::log(config, has_data);

@@ -19,6 +19,19 @@ use crate::mvcc::{Store, compact};
 /// writes.
 const HIGHEST_FIRST_REVISION: i64 = REVISION_LIMIT / 2;
 
+/// A restore skips this many revisions after the known ones, as etcd's guide recommends.
+const REVISION_MARGIN: i64 = 1_000_000_000;
+
+/// It counts at least this many revisions for each millisecond since the start of 2026.
+const REVISIONS_PER_MS: i64 = 100;
+const EPOCH_MS: i64 = 1_767_225_600_000;
+
+/// Returns a revision that no client has seen. It grows with time, faster than a cluster does, because the result of an
+/// earlier restore may never have been archived.
+pub fn unused_revision(highest_known: i64, now_ms: i64) -> i64 {
+    highest_known.max(REVISIONS_PER_MS * (now_ms - EPOCH_MS)) + REVISION_MARGIN
+}
+
 /// Removes the records about the former members from the records of a snapshot.
 pub fn forget_cluster(records: &mut Batch) {
     records.writes.retain(|record| match record.table() {
