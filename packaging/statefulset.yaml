@@ -3,10 +3,11 @@
 #     kv cert init cluster.key
 #     kubectl create secret generic kv-cluster-key --from-file=cluster.key
 #     kubectl apply -f statefulset.yaml
+#     kubectl exec kv-0 -- kv server --init    # once, when the pods run
 #
 # Clients use https://kv.default.svc:2379, with a certificate from `kv cert client`.
 # `make test-packaging SUITE=chart` writes this file from the chart beside it.
-# One configuration file for each possible pod, so that a change of `replicas` restarts no member.
+# One configuration file for each pod. A pod only joins, so lost volumes never give an empty cluster.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -18,74 +19,34 @@ data:
     advertise-client-urls: https://kv-0.kv-members.default.svc:2379
     initial-advertise-peer-urls: https://kv-0.kv-members.default.svc:2380
     host: kv,kv.default,kv.default.svc,kv.default.svc.cluster.local
-    initial-cluster: kv-0=https://kv-0.kv-members.default.svc:2380,kv-1=https://kv-1.kv-members.default.svc:2380,kv-2=https://kv-2.kv-members.default.svc:2380
-    initial-cluster-state: new
+    join: kv-0.kv-members.default.svc,kv-1.kv-members.default.svc,kv-2.kv-members.default.svc
     data-dir: /var/lib/etcd/data
     cluster-key-file: /etc/kv/key/cluster.key
     listen-metrics-urls: http://0.0.0.0:2381
     auto-compaction-retention: "1"
+    wait-for-disk: 0
   kv-1.yaml: |
     name: kv-1
     advertise-client-urls: https://kv-1.kv-members.default.svc:2379
     initial-advertise-peer-urls: https://kv-1.kv-members.default.svc:2380
     host: kv,kv.default,kv.default.svc,kv.default.svc.cluster.local
-    initial-cluster: kv-0=https://kv-0.kv-members.default.svc:2380,kv-1=https://kv-1.kv-members.default.svc:2380,kv-2=https://kv-2.kv-members.default.svc:2380
-    initial-cluster-state: new
+    join: kv-0.kv-members.default.svc,kv-1.kv-members.default.svc,kv-2.kv-members.default.svc
     data-dir: /var/lib/etcd/data
     cluster-key-file: /etc/kv/key/cluster.key
     listen-metrics-urls: http://0.0.0.0:2381
     auto-compaction-retention: "1"
+    wait-for-disk: 0
   kv-2.yaml: |
     name: kv-2
     advertise-client-urls: https://kv-2.kv-members.default.svc:2379
     initial-advertise-peer-urls: https://kv-2.kv-members.default.svc:2380
     host: kv,kv.default,kv.default.svc,kv.default.svc.cluster.local
-    initial-cluster: kv-0=https://kv-0.kv-members.default.svc:2380,kv-1=https://kv-1.kv-members.default.svc:2380,kv-2=https://kv-2.kv-members.default.svc:2380
-    initial-cluster-state: new
-    data-dir: /var/lib/etcd/data
-    cluster-key-file: /etc/kv/key/cluster.key
-    listen-metrics-urls: http://0.0.0.0:2381
-    auto-compaction-retention: "1"
-  kv-3.yaml: |
-    name: kv-3
-    advertise-client-urls: https://kv-3.kv-members.default.svc:2379
-    initial-advertise-peer-urls: https://kv-3.kv-members.default.svc:2380
-    host: kv,kv.default,kv.default.svc,kv.default.svc.cluster.local
     join: kv-0.kv-members.default.svc,kv-1.kv-members.default.svc,kv-2.kv-members.default.svc
     data-dir: /var/lib/etcd/data
     cluster-key-file: /etc/kv/key/cluster.key
     listen-metrics-urls: http://0.0.0.0:2381
     auto-compaction-retention: "1"
-  kv-4.yaml: |
-    name: kv-4
-    advertise-client-urls: https://kv-4.kv-members.default.svc:2379
-    initial-advertise-peer-urls: https://kv-4.kv-members.default.svc:2380
-    host: kv,kv.default,kv.default.svc,kv.default.svc.cluster.local
-    join: kv-0.kv-members.default.svc,kv-1.kv-members.default.svc,kv-2.kv-members.default.svc
-    data-dir: /var/lib/etcd/data
-    cluster-key-file: /etc/kv/key/cluster.key
-    listen-metrics-urls: http://0.0.0.0:2381
-    auto-compaction-retention: "1"
-  kv-5.yaml: |
-    name: kv-5
-    advertise-client-urls: https://kv-5.kv-members.default.svc:2379
-    initial-advertise-peer-urls: https://kv-5.kv-members.default.svc:2380
-    host: kv,kv.default,kv.default.svc,kv.default.svc.cluster.local
-    join: kv-0.kv-members.default.svc,kv-1.kv-members.default.svc,kv-2.kv-members.default.svc
-    data-dir: /var/lib/etcd/data
-    cluster-key-file: /etc/kv/key/cluster.key
-    listen-metrics-urls: http://0.0.0.0:2381
-    auto-compaction-retention: "1"
-  kv-6.yaml: |
-    name: kv-6
-    advertise-client-urls: https://kv-6.kv-members.default.svc:2379
-    initial-advertise-peer-urls: https://kv-6.kv-members.default.svc:2380
-    host: kv,kv.default,kv.default.svc,kv.default.svc.cluster.local
-    join: kv-0.kv-members.default.svc,kv-1.kv-members.default.svc,kv-2.kv-members.default.svc
-    data-dir: /var/lib/etcd/data
-    cluster-key-file: /etc/kv/key/cluster.key
-    listen-metrics-urls: http://0.0.0.0:2381
-    auto-compaction-retention: "1"
+    wait-for-disk: 0
 ---
 apiVersion: v1
 kind: Service
@@ -143,13 +104,16 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "2381"
         # A member reads its configuration only at startup, so a change has to restart the pods.
-        checksum/config: "3702ceb72c65406dac1a3deff6e0ee9050d306ebe17c3ef1586242b9c5b7010c"
+        checksum/config: "be42e25d8a1c3c0c1579edaa6cae4ef566c9d29cacd819d3535764b0b20d6318"
     spec:
       terminationGracePeriodSeconds: 30
+      enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
         fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -161,17 +125,14 @@ spec:
       containers:
         - name: kv
           image: "kv:latest"
-          command:
-            - /usr/local/bin/etcd
-            - --config-file=/etc/kv/config/$(NAME).yaml
+          command: [/usr/local/bin/kv, server]
           env:
             - name: NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            # For `kubectl exec`, after `kv cert client root --out=/run/kv`.
+            - {name: ETCD_CONFIG_FILE, value: /etc/kv/config/$(NAME).yaml}
+            # For `kubectl exec`.
             - {name: ETCDCTL_ENDPOINTS, value: "https://$(NAME).kv-members.default.svc:2379"}
-            - {name: ETCDCTL_CACERT, value: /run/kv/ca.crt}
-            - {name: ETCDCTL_CERT, value: /run/kv/root.crt}
-            - {name: ETCDCTL_KEY, value: /run/kv/root.key}
+            - {name: ETCDCTL_CLUSTER_KEY_FILE, value: /etc/kv/key/cluster.key}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -179,8 +140,8 @@ spec:
           # The metrics port has no TLS, so the probes need no certificate.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
-            failureThreshold: 60
-            periodSeconds: 5
+            failureThreshold: 150
+            periodSeconds: 2
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             timeoutSeconds: 15
@@ -189,6 +150,7 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             timeoutSeconds: 15
             failureThreshold: 3
+            periodSeconds: 3
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -201,12 +163,10 @@ spec:
             - {name: data, mountPath: /var/lib/etcd}
             - {name: config, mountPath: /etc/kv/config, readOnly: true}
             - {name: key, mountPath: /etc/kv/key, readOnly: true}
-            - {name: run, mountPath: /run/kv}
       volumes:
         - {name: config, configMap: {name: kv}}
         # Mode 0440: the file belongs to root, and the member reads it through `fsGroup`.
         - {name: key, secret: {secretName: "kv-cluster-key", defaultMode: 288}}
-        - {name: run, emptyDir: {medium: Memory}}
   volumeClaimTemplates:
     - metadata:
         name: data

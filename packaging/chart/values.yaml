@@ -1,10 +1,6 @@
 # The number of members, from 3 to 7. Increase it to grow the cluster. Before you decrease it, remove the last members:
-# see docs/guides/kubernetes.md.
+# see docs/guides/helm.md.
 replicas: 3
-
-# Set this to 'existing' when all members are ready. The first three pods then never found a cluster, even if all of them
-# lose their volumes.
-state: new
 
 # The image of a release, in your registry. See docs/guides/containers.md.
 image: kv:latest
@@ -23,13 +19,15 @@ tls:
   # the key, because `helm rollback` would restore the old key.
   clusterKey: ""
   # The name of a Secret with tls.crt, tls.key and ca.crt, to use your own CA for clients. The certificate must contain the
-  # names RELEASE and *.RELEASE-members.NAMESPACE.svc.
+  # names RELEASE and *.RELEASE-members.NAMESPACE.svc. Commands in a pod use it as their client certificate.
   clients: ""
 
 # Additional settings: the flags of `kv server`, without their dashes. For the data of a Kubernetes API server, add
 # priority: prefix:/registry/leases/=high,prefix:/registry/masterleases/=high,prefix:/registry/events/=low
 config:
   auto-compaction-retention: "1"
+  # Kubernetes mounts a volume before it starts the pod.
+  wait-for-disk: 0
 
 # A continuous backup by `kv archive run`. See docs/guides/backup.md.
 archive:
@@ -50,3 +48,10 @@ archive:
   keep: 7d
   resources:
     requests: {cpu: 100m, memory: 256Mi}
+
+# Requests for a recovery, by the output of `date +%s`. The newest one runs once, if it is less than 10 minutes old.
+# See docs/guides/helm.md. A request is one of these:
+#   {member: POD}               continue with the data of this pod
+#   {archive: MOMENT}           restore `latest`, a time or a revision
+#   {archive: MOMENT, chain: ID}
+recover: {}

@@ -29,20 +29,15 @@ spec:
       {{- with $archive.serviceAccount }}
       serviceAccountName: {{ . | quote }}
       {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        fsGroup: 10001
+      enableServiceLinks: false
+      {{- include "kv.podSecurity" . | nindent 6 }}
       {{- if not $archive.certificate }}
       # Only this container sees the cluster key. Each new pod gets a new certificate.
       initContainers:
         - name: certificate
           image: {{ .Values.image | quote }}
           command: [/usr/local/bin/kv, cert, client, root, --cluster-key-file=/etc/kv/key/cluster.key, --days=3650, --out=/run/kv]
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          {{- include "kv.containerSecurity" . | nindent 10 }}
           volumeMounts:
             - {name: cluster-key, mountPath: /etc/kv/key, readOnly: true}
             - {name: certificate, mountPath: /run/kv}
@@ -75,33 +70,18 @@ spec:
           {{- end }}
           ports:
             - {name: metrics, containerPort: 2381}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          {{- include "kv.containerSecurity" . | nindent 10 }}
           resources:
             {{- toYaml $archive.resources | nindent 12 }}
           volumeMounts:
-            - {name: scratch, mountPath: /tmp}
+            {{- include "kv.archiveMounts" . | nindent 12 }}
             - {name: certificate, mountPath: /run/kv, readOnly: true}
-            {{- if $archive.key }}
-            - {name: archive-key, mountPath: /etc/kv/archive, readOnly: true}
-            {{- end }}
-            {{- if $archive.trust }}
-            - {name: trust, mountPath: /etc/kv/trust, readOnly: true}
-            {{- end }}
       volumes:
-        - {name: scratch, emptyDir: {}}
+        {{- include "kv.archiveVolumes" . | nindent 8 }}
         {{- if $archive.certificate }}
         - {name: certificate, secret: {secretName: {{ $archive.certificate | quote }}, defaultMode: 288}}
         {{- else }}
         - {name: certificate, emptyDir: {medium: Memory}}
         - {name: cluster-key, secret: {secretName: {{ include "kv.keySecret" . | quote }}, defaultMode: 288}}
-        {{- end }}
-        {{- with $archive.trust }}
-        - {name: trust, configMap: {name: {{ . | quote }}}}
-        {{- end }}
-        {{- with $archive.key }}
-        - {name: archive-key, secret: {secretName: {{ . | quote }}, defaultMode: 288}}
         {{- end }}
 {{- end }}

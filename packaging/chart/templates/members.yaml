@@ -3,36 +3,24 @@
 {{- $domain := printf "%s-members.%s.svc" $name $namespace }}
 {{- /* The names of the Service. As `host`, they are in each member's certificate. */}}
 {{- $service := printf "%[1]s,%[1]s.%[2]s,%[1]s.%[2]s.svc,%[1]s.%[2]s.svc.cluster.local" $name $namespace }}
-{{- /*
-The first three pods found the cluster, and the others join it. Founding needs a majority of the three, so a pod that
-has lost its volume cannot found a second cluster. The list must not depend on `replicas`: new pods could be a majority.
-*/}}
-{{- $founders := list }}
 {{- $hosts := list }}
-{{- range $number := until 3 }}
-{{- $host := printf "%s-%d.%s" $name $number $domain }}
-{{- $hosts = append $hosts $host }}
-{{- $founders = append $founders (printf "%s-%d=https://%s:2380" $name $number $host) }}
+{{- range $number := until (int .Values.replicas) }}
+{{- $hosts = append $hosts (printf "%s-%d.%s" $name $number $domain) }}
 {{- end -}}
-# One configuration file for each possible pod, so that a change of `replicas` restarts no member.
+# One configuration file for each pod. A pod only joins, so lost volumes never give an empty cluster.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}
   namespace: {{ $namespace }}
 data:
-  {{- range $number := until 7 }}
+  {{- range $number := until (int .Values.replicas) }}
   {{ $name }}-{{ $number }}.yaml: |
     name: {{ $name }}-{{ $number }}
     advertise-client-urls: https://{{ $name }}-{{ $number }}.{{ $domain }}:2379
     initial-advertise-peer-urls: https://{{ $name }}-{{ $number }}.{{ $domain }}:2380
     host: {{ $service }}
-    {{- if lt $number (len $founders) }}
-    initial-cluster: {{ join "," $founders }}
-    initial-cluster-state: {{ $.Values.state }}
-    {{- else }}
     join: {{ join "," $hosts }}
-    {{- end }}
     data-dir: /var/lib/etcd/data
     cluster-key-file: /etc/kv/key/cluster.key
     listen-metrics-urls: http://0.0.0.0:2381
@@ -104,13 +92,11 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "2381"
         # A member reads its configuration only at startup, so a change has to restart the pods.
-        checksum/config: {{ pick .Values "state" "config" | toJson | sha256sum | quote }}
+        checksum/config: {{ .Values.config | toJson | sha256sum | quote }}
     spec:
       terminationGracePeriodSeconds: 30
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        fsGroup: 10001
+      enableServiceLinks: false
+      {{- include "kv.podSecurity" . | nindent 6 }}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -122,17 +108,20 @@ spec:
       containers:
         - name: kv
           image: {{ .Values.image | quote }}
-          command:
-            - /usr/local/bin/etcd
-            - --config-file=/etc/kv/config/$(NAME).yaml
+          command: [/usr/local/bin/kv, server]
           env:
             - name: NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            # For `kubectl exec`, after `kv cert client root --out=/run/kv`.
+            - {name: ETCD_CONFIG_FILE, value: /etc/kv/config/$(NAME).yaml}
+            # For `kubectl exec`.
             - {name: ETCDCTL_ENDPOINTS, value: "https://$(NAME).{{ $domain }}:2379"}
-            - {name: ETCDCTL_CACERT, value: /run/kv/ca.crt}
-            - {name: ETCDCTL_CERT, value: /run/kv/root.crt}
-            - {name: ETCDCTL_KEY, value: /run/kv/root.key}
+            {{- if .Values.tls.clients }}
+            - {name: ETCDCTL_CACERT, value: /etc/kv/clients/ca.crt}
+            - {name: ETCDCTL_CERT, value: /etc/kv/clients/tls.crt}
+            - {name: ETCDCTL_KEY, value: /etc/kv/clients/tls.key}
+            {{- else }}
+            - {name: ETCDCTL_CLUSTER_KEY_FILE, value: /etc/kv/key/cluster.key}
+            {{- end }}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -140,8 +129,8 @@ spec:
           # The metrics port has no TLS, so the probes need no certificate.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
-            failureThreshold: 60
-            periodSeconds: 5
+            failureThreshold: 150
+            periodSeconds: 2
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             timeoutSeconds: 15
@@ -150,17 +139,14 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             timeoutSeconds: 15
             failureThreshold: 3
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            periodSeconds: 3
+          {{- include "kv.containerSecurity" . | nindent 10 }}
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/etcd}
             - {name: config, mountPath: /etc/kv/config, readOnly: true}
             - {name: key, mountPath: /etc/kv/key, readOnly: true}
-            - {name: run, mountPath: /run/kv}
             {{- if .Values.tls.clients }}
             - {name: clients, mountPath: /etc/kv/clients, readOnly: true}
             {{- end }}
@@ -168,7 +154,6 @@ spec:
         - {name: config, configMap: {name: {{ $name }}}}
         # Mode 0440: the file belongs to root, and the member reads it through `fsGroup`.
         - {name: key, secret: {secretName: {{ include "kv.keySecret" . | quote }}, defaultMode: 288}}
-        - {name: run, emptyDir: {medium: Memory}}
         {{- with .Values.tls.clients }}
         - {name: clients, secret: {secretName: {{ . | quote }}}}
         {{- end }}
@@ -176,10 +161,4 @@ spec:
     - metadata:
         name: data
       spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.class }}
-        storageClassName: {{ . | quote }}
-        {{- end }}
-        resources:
-          requests:
-            storage: {{ .Values.storage.size }}
+        {{- include "kv.claim" . | nindent 8 }}
