@@ -74,7 +74,8 @@ def install(machine, version):
 
 def node(network, name, address, binds=None, version=VERSION):
     """Boots a machine that is ready for `kubeadm init` or `kubeadm join`, and has kv's image."""
-    machine = network.machine(name, address, {files.TARGET: "/opt/files", **(binds or {})})
+    # kubeadm checks the kernel's configuration, which some hosts have only in /boot.
+    machine = network.machine(name, address, {files.TARGET: "/opt/files", "/boot": "/boot", **(binds or {})})
     if not machine.fresh:
         return machine
     addresses = {"type": "host-local", "subnet": f"10.244.{address.split('.')[-1]}.0/24", "routes": [{"dst": "0.0.0.0/0"}]}
