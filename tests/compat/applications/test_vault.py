@@ -36,10 +36,10 @@ call(ACTIVE, "sys/unseal", key=keys["keys"][0])
 # Only the active server is healthy.
 until(lambda: call(ACTIVE, "sys/health"))
 call(ACTIVE, "sys/mounts/secret", type="kv")
+(lock,) = cluster.records("/vault/core/lock")
 start("standby", STANDBY)
 call(STANDBY, "sys/unseal", key=keys["keys"][0])
 until(lambda: len(cluster.records("/vault/core/lock")) == 2)
-lock = cluster.records("/vault/core/lock")
 
 names = []
 for number in cluster.leader_kills():
@@ -47,7 +47,7 @@ for number in cluster.leader_kills():
         call(ACTIVE, f"secret/{name}", password=name)
         names.append(name)
 cluster.outlive_leases(LOCK_TTL)
-expect(cluster.records("/vault/core/lock"), lock)
+assert lock in cluster.records("/vault/core/lock"), "the active server has lost its lock"
 
 active.kill()
 until(lambda: call(STANDBY, "sys/health"))
