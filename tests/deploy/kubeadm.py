@@ -33,8 +33,10 @@ def migration(words, replace=None):
 
 
 def init(node, settings=""):
-    kubernetes.configure(node, "dns: {disabled: true}\n" + settings)
+    kubernetes.configure(node, settings)
     node.run(guide.commands(GUIDE, "kubeadm init"), SLOW)
+    # No step needs DNS, but an upgrade needs its deployment.
+    node.run("kubectl -n kube-system scale deployment coredns --replicas=0")
     node.wait("kubectl get serviceaccount default")
 
 
@@ -182,6 +184,7 @@ def control_plane_node_leaves_and_joins(a, b):
         assert sorted(voters(b)) == ["a", "b"]
         b.run(f"kubectl get configmap before-migration after-migration --server=https://{b.address}:6443")
         remove(a, b)
+    run_pod(a)
 
 
 def upgrade_to_etcd_fails_and_loses_nothing(a, _):

@@ -115,7 +115,10 @@ def cluster(network, binds=None):
     if not machine.fresh:
         return machine
     repository, tag = IMAGE.split("/etcd:")
-    configure(machine, f"etcd: {{local: {{imageRepository: {repository}, imageTag: {tag}}}}}\n")
+    # On a busy host, an elected leader would lose its lease and exit.
+    alone = {"extraArgs": [{"name": "leader-elect", "value": "false"}]}
+    etcd = {"local": {"imageRepository": repository, "imageTag": tag}}
+    configure(machine, f"etcd: {etcd}\ncontrollerManager: {alone}\nscheduler: {alone}\n")
     machine.run(f"""
         kubeadm init --config=kubeadm.yaml
         systemctl start kube-proxy

@@ -21,8 +21,3 @@ kind: ClusterConfiguration
 kubernetesVersion: VERSION
 controlPlaneEndpoint: ADDRESS:6443
 proxy: {disabled: true}
-# On a busy host, these would lose their leases and exit.
-controllerManager:
-  extraArgs: [{name: leader-elect, value: "false"}]
-scheduler:
-  extraArgs: [{name: leader-elect, value: "false"}]
