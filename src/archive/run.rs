@@ -211,10 +211,15 @@ impl Archiver {
         let resumed = self.retry(async || {
             let catalog = Catalog::read(&self.archive.bucket).await?;
             let side = feed::connect(&self.config).await?;
-            Ok((
-                self.find_history(&catalog, &side).await?.1,
-                side.revision().await?,
-            ))
+            let (history, resumed) = self.find_history(&catalog, &side).await?;
+            // A restored cluster has no backup yet. After an unfinished snapshot, the pause still applies.
+            if let Some(last) = catalog.chains.last()
+                && last.manifest.history != history
+                && catalog.remnants.iter().all(|(id, _)| *id < last.id)
+            {
+                self.is_urgent.set(true);
+            }
+            Ok((resumed, side.revision().await?))
         });
         let Some((Some((writer, feed)), last)) = self.stop.run_until_cancelled(resumed).await
         else {
@@ -319,7 +324,10 @@ impl Archiver {
                 "The last snapshot is recent, so the next chain begins in {} s.",
                 pause.as_secs()
             ));
-            sleep(pause).await;
+            let end = Instant::now() + pause;
+            while !self.is_urgent.take() && Instant::now() < end {
+                sleep(RETRY_PAUSE.min(pause)).await;
+            }
             catalog = Catalog::read(bucket).await?;
         }
         let side = feed::connect(&self.config).await?;
@@ -463,7 +471,10 @@ impl Archiver {
         match resumed.await {
             Resumed::Feed(feed) => Ok(*feed),
             Resumed::Compacted => Err(ends("the cluster has compacted it")),
-            Resumed::OtherHistory => Err(ends("the cluster was restored or replaced")),
+            Resumed::OtherHistory => {
+                self.is_urgent.set(true);
+                Err(ends("the cluster was restored or replaced"))
+            }
         }
     }
 

@@ -243,6 +243,30 @@ class Archive(unittest.TestCase):
     def test_no_chain_mixes_histories_of_real_etcd(self):
         self.check_histories(real_etcd("3.7"))
 
+    def test_restored_cluster_is_archived_without_a_pause(self):
+        with staged() as stage:
+            stage.start_cluster()
+            member, flags = stage.members[0], ["--interval=100ms", "--base-pause=1h"]
+
+            def restore():
+                put(stage, b"key", 3)
+                stage.kv("snapshot", "save", stage.top / "saved.db", stage.endpoints)
+                member.kill()
+                stage.restore_member(member, stage.top / "saved.db", OWN[1])
+                stage.start_members()
+
+            archiver = stage.start_archiver(*flags)
+            stage.wait_for_archive()
+            stop(archiver)
+            archiver = stage.start_archiver(*flags)
+            until(lambda: "The last snapshot is recent" in stage.log())
+            restore()
+            until(lambda: len(stage.chains()) == 2)
+            stop(archiver)
+            restore()
+            stage.start_archiver(*flags)
+            until(lambda: len(stage.chains()) == 3)
+
     def test_objects_reveal_data_only_without_a_key(self):
         for is_encrypted in [False, True]:
             with staged() as stage:
