@@ -29,7 +29,11 @@ const EPOCH_MS: i64 = 1_767_225_600_000;
 /// Returns a revision that no client has seen. It grows with time, faster than a cluster does, because the result of an
 /// earlier restore may never have been archived.
 pub fn unused_revision(highest_known: i64, now_ms: i64) -> i64 {
-    highest_known.max(REVISIONS_PER_MS * (now_ms - EPOCH_MS)) + REVISION_MARGIN
+    // If possible, the result depends only on the time. A later restore of older data then gets a higher revision.
+    match REVISIONS_PER_MS * (now_ms - EPOCH_MS) + REVISION_MARGIN {
+        by_time if by_time > highest_known => by_time,
+        _ => highest_known + REVISION_MARGIN,
+    }
 }
 
 /// Removes the records about the former members from the records of a snapshot.
@@ -85,4 +89,17 @@ pub fn continue_etcd(
     super::set_membership(cluster, batch, context, membership);
     let hash = StateHash::of_keys(status.revision, status.total_keys as u64);
     super::write_mark(batch, super::log_id(context), hash);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_later_restore_gets_a_higher_revision() {
+        let first = unused_revision(5, EPOCH_MS + 1000);
+        let second = unused_revision(first + 5, EPOCH_MS + 2000);
+        assert!(first + 5 < second && second < unused_revision(5, EPOCH_MS + 3000));
+        assert_eq!(unused_revision(second, 0), second + REVISION_MARGIN);
+    }
 }
