@@ -363,6 +363,7 @@ async fn recovery_works_beside_running_members_and_overwrites_no_data() {
     servers.iter_mut().for_each(lose_disk);
     servers.iter_mut().for_each(Server::spawn);
     expect(&servers[0], &restore, "Recovered.");
+    expect(&servers[1], &restore, "has data; if");
     assert_eq!(keys(&servers[1]).await, 1);
 }
 

@@ -12,8 +12,10 @@ use kv_runtime::task::Tracker;
 use kv_runtime::threads::Threads;
 use parking_lot::Mutex;
 
+use super::recover;
 use super::running::listener_task;
 use crate::body::Body;
+use crate::config::Config;
 use crate::http::{error, pages, peer};
 use crate::peer_dialer;
 
@@ -29,12 +31,14 @@ impl StartupListener {
     /// Serves connections from other members while this member, the `newcomer`, has no data and no Raft node yet.
     /// Adds the peer URLs of these members to `callers`.
     pub(crate) fn for_peers(
+        config: &Config,
         newcomer: Option<Arc<Newcomer>>,
         callers: &Callers,
         sockets: &[Bound],
         settings: &Settings,
     ) -> io::Result<StartupListener> {
         let service = Peers {
+            config: config.clone(),
             newcomer,
             callers: callers.clone(),
             peer_connections: Tracker::default(),
@@ -85,6 +89,7 @@ impl Drop for StartupListener {
 }
 
 struct Peers {
+    config: Config,
     newcomer: Option<Arc<Newcomer>>,
     callers: Callers,
     peer_connections: Tracker,
@@ -92,6 +97,9 @@ struct Peers {
 
 impl kv_net::Service for Peers {
     async fn call(&self, request: Request<RequestBody>, _: Arc<Remote>) -> Response<Body> {
+        if request.uri().path() == recover::EMPTY_PATH && recover::is_empty(&self.config).await {
+            return error(StatusCode::OK, "this member has no data");
+        }
         let urls = peer::sender(&request).map(|(_, urls)| urls);
         let is_running = urls.is_some();
         self.callers.lock().extend(urls.into_iter().flatten());

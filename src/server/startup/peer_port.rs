@@ -119,7 +119,13 @@ impl PeerPort for Network<'_> {
 
     fn listen(&self, newcomer: Option<Arc<Newcomer>>) -> Result<Box<dyn Send>, String> {
         let settings = self.tls.peer_listener(self.config);
-        let listener = StartupListener::for_peers(newcomer, &self.callers, self.sockets, &settings);
+        let listener = StartupListener::for_peers(
+            self.config,
+            newcomer,
+            &self.callers,
+            self.sockets,
+            &settings,
+        );
         Ok(Box::new(listener.map_err(|error| error.to_string())?))
     }
 }

@@ -1,7 +1,7 @@
 //! `--recover` and `--recover-from`: make this member the only one of its cluster, and exit.
 //!
-//! Both first require that each other address of `--join` answers that it has no data. So they create no second
-//! cluster, and a repeated command changes nothing.
+//! Both first require that each other address of `--join` answers that it has no data. So they abandon no
+//! member's writes. Do not run them on two members at the same moment.
 //!
 //! Both work beside the member's own process, which Kubernetes would restart at once. That process closes its files
 //! while [`DIRECTORY`] is locked. The lock ends with the command, so a killed command leaves no request behind.
@@ -30,6 +30,8 @@ use crate::tls::Tls;
 
 /// The subdirectory of the data directory that a recovery locks. It also holds an unfinished restore.
 const DIRECTORY: &str = "recovery";
+/// On the peer port, only a member without files answers this path with 200.
+pub(super) const EMPTY_PATH: &str = "/kv/empty";
 /// How long a recovery waits for a member. DNS in Kubernetes can return the former address of a pod for 30 seconds.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two checks of a member or of the lock.
@@ -42,7 +44,7 @@ pub(super) async fn run(config: &Config) -> Result<(), Fault> {
         return refuse("this member has no data; choose another member, or restore a backup");
     }
     if !config.recover && (!is_blank || config.etcd_dirs.is_some()) {
-        return refuse("this member has data; continue with it, or move it away first");
+        return refuse("this member has data; if that data is not needed, move it away first");
     }
     let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
     for url in member_list::others(config) {
@@ -54,7 +56,7 @@ pub(super) async fn run(config: &Config) -> Result<(), Fault> {
     let done = if !config.recover {
         let (config, file) = (config.clone(), &config.recover_from);
         let restored = blocking(move || restore(&config)).await;
-        restored.or_else(|error| refuse(&format!("{file}: {error}")))
+        restored.or_else(|error| refuse(&format!("{file}: {error}; it must be a complete snapshot in kv's format, and fit on the disk")))
     } else if timeout(TIMEOUT, wait_for_directory(config)).await.is_ok() {
         remove_others(config, &tls).await
     } else {
@@ -69,8 +71,8 @@ pub(super) async fn run(config: &Config) -> Result<(), Fault> {
 async fn check_empty(tls: &Tls, url: &Url) -> Result<(), Fault> {
     let (target, deadline) = (url.target(), Instant::now() + TIMEOUT);
     let reason = loop {
-        match tls.dialer.get(&target, "/members", TIMEOUT / 20).await {
-            Ok(page) if page.status == StatusCode::SERVICE_UNAVAILABLE => return Ok(()),
+        match tls.dialer.get(&target, EMPTY_PATH, TIMEOUT / 20).await {
+            Ok(page) if page.status == StatusCode::OK => return Ok(()),
             Ok(_) => break "has data".to_string(),
             Err(error) if Instant::now() > deadline => break format!("may have data ({error})"),
             Err(_) => sleep(INTERVAL).await,
@@ -116,6 +118,13 @@ fn restore(config: &Config) -> Result<(), ReadError> {
     planned.run_from(&status, &mut |keep| snapshot::read(&mut open()?, keep))?;
     RealDisk.rename(&unfinished.join("member"), &config.data_dir.join("member"))?;
     Ok(RealDisk.sync_dir(&config.data_dir)?)
+}
+
+/// Returns true if this member has no files, not even damaged ones, and is not being restored.
+pub(super) async fn is_empty(config: &Config) -> bool {
+    let (data, wal) = (config.data_dir.clone(), config.wal_dir.clone());
+    let is_blank = move || kv_raft::is_blank(&RealDisk, &data, wal.as_deref()).unwrap_or(false);
+    !is_running(config).await && blocking(is_blank).await
 }
 
 async fn is_running(config: &Config) -> bool {
