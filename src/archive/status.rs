@@ -24,12 +24,22 @@ pub(super) struct Status {
     /// The archive is stale if it ends longer ago than this
     #[arg(long, value_name = "period", default_value = "5m", value_parser = parse_duration)]
     max_age: Duration,
+
+    /// Succeed only if the archive has no chain, as before the first start of a cluster
+    #[arg(long)]
+    expect_empty: bool,
 }
 
 impl Status {
     pub(super) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let format = context.format()?;
         let catalog = Catalog::read(&Bucket::open(&self.url)?).await?;
+        if self.expect_empty {
+            let is_empty = catalog.chains.is_empty() && catalog.broken.is_empty();
+            let reason =
+                "the archive has a backup; restore it, or give a new cluster another archive";
+            return is_empty.then_some(()).ok_or_else(|| Failure::error(reason));
+        }
         let (summary, problems) = (summary(&catalog), problems(&catalog, self.max_age));
         match format {
             Format::Simple => {

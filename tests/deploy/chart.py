@@ -54,7 +54,8 @@ def assert_no_cluster(node):
 
 
 def uninstall(node):
-    node.run("helm uninstall kv --wait --cascade=foreground")
+    node.run("helm uninstall kv")
+    wait("the end of all pods", lambda: not node.run("kubectl get pods -o name"))
 
 
 def install(node):
@@ -180,7 +181,7 @@ def keep_writes_with_recovery_values_in_place(node):
     assert kv(node, "member list") == members
 
 
-def restore_a_point_in_time_and_nothing_before_the_request(node):
+def refuse_an_empty_cluster_and_restore_a_point_in_time(node):
     wait_for_archive(node)
     kv(node, "put greeting right")
     moment = node.run("date -u +%FT%T.%3NZ")
@@ -192,6 +193,10 @@ def restore_a_point_in_time_and_nothing_before_the_request(node):
     uninstall(node)
     node.run("kubectl delete pvc -l app=kv")
     assert "its volumes are gone" in node.fails(command("helm install", IMAGE=guide.IMAGE))
+    node.run("kubectl delete configmap kv-bootstrap")
+    output = node.fails("helm install kv packaging/chart -f values.yaml --set recover=null")
+    assert "the archive has a backup" in output, output
+    uninstall(node)
     follow(node, ".archive=", upgrade="install", latest=moment, **{"--reuse-values": "-f values.yaml"})
     wait_for_members(node)
     assert kv(node, "get greeting") == "greeting\nright"
@@ -222,7 +227,7 @@ STEPS = [
     continue_from_one_volume,
     restore_after_losing_all_volumes,
     keep_writes_with_recovery_values_in_place,
-    restore_a_point_in_time_and_nothing_before_the_request,
+    refuse_an_empty_cluster_and_restore_a_point_in_time,
     apply_the_plain_manifest,
 ]
 

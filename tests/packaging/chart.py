@@ -206,12 +206,14 @@ def check_command_lines(kv):
     # The member has this port.
     archiver["command"] = [word.replace(":2381", ":2382") for word in archiver["command"]]
 
+    os.mkdir("archive")
     finish(*containers(release["Job"]), certificate)
     server = start(member)
     client("get", "greeting", "--write-out=json")
     client("put", "greeting", "hello")
     start(archiver)
     client("archive", "status", "archive")
+    assert start(containers(release["Job"])[0]).wait(TIMEOUT) == 1, "a backup must prevent a new cluster"
     for values in SURVIVOR, RESTORE:
         server.kill()
         server.wait()

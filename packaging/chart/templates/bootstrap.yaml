@@ -51,6 +51,8 @@ Nothing repeats this Job:
   {{- fail (printf "cannot recover from %s: name a pod of this release that has its volume" $member) }}
 {{- end }}
 
+{{- $readsArchive := or $request.archive (and $isNew $archive.url) }}
+
 {{- /* Each other pod with a volume must answer the Job that it has no data. */}}
 {{- $others := list }}
 {{- range $pod, $phase := omit $claims $member }}
@@ -113,16 +115,22 @@ spec:
               labelSelector:
                 matchLabels: {statefulset.kubernetes.io/pod-name: {{ $member }}}
       {{- end }}
-      {{- if $request.archive }}
+      {{- if $readsArchive }}
       {{- with $archive.serviceAccount }}
       serviceAccountName: {{ . | quote }}
       {{- end }}
       initContainers:
-        - name: download
+        - name: read-archive
           image: {{ .Values.image | quote }}
           command:
             - /usr/local/bin/kv
             - archive
+            {{- if $isNew }}
+            # After the loss of the namespace, only the archive shows that there was a cluster.
+            - status
+            - {{ $archive.url | quote }}
+            - --expect-empty
+            {{- else }}
             - restore
             - {{ $archive.url | quote }}
             - /tmp/snapshot.db
@@ -135,6 +143,7 @@ spec:
             {{- end }}
             {{- if $archive.key }}
             - --key-file=/etc/kv/archive/archive.key
+            {{- end }}
             {{- end }}
           {{- if $archive.trust }}
           env:
@@ -178,13 +187,13 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/etcd}
             - {name: key, mountPath: /etc/kv/key, readOnly: true}
-            {{- if $request.archive }}
+            {{- if $readsArchive }}
             - {name: scratch, mountPath: /tmp}
             {{- end }}
       volumes:
         - {name: data, persistentVolumeClaim: {claimName: data-{{ $member }}}}
         - {name: key, secret: {secretName: {{ include "kv.keySecret" . | quote }}, defaultMode: 288, optional: true}}
-        {{- if $request.archive }}
+        {{- if $readsArchive }}
         {{- include "kv.archiveVolumes" . | nindent 8 }}
         {{- end }}
 {{- end }}
