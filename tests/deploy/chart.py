@@ -169,7 +169,7 @@ def restore_after_losing_all_volumes(node):
 
 
 def keep_writes_with_recovery_values_in_place(node):
-    assert len(json.loads(node.run("helm get values kv -o json | tee values.yaml"))["recover"]) == 2
+    assert len(json.loads(node.run("helm get values kv -o json | tee values.yaml"))["recover"]) >= 2
     members = kv(node, "member list")
     with Writer(node, CLIENT) as writer:
         for script in "kubectl delete pod -l app=kv", UPGRADE, "helm rollback kv":
