@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::json;
-use zeroize::ZeroizeOnDrop;
+use zeroize::Zeroizing;
 
 use super::signing::Keys;
 
@@ -32,13 +32,6 @@ pub(crate) struct Jwt {
     ttl: Duration,
     /// The cache of tokens with a valid signature, and their claims.
     seen: Mutex<HashMap<String, Claims>>,
-}
-
-/// The contents of the key files. They are wiped when dropped.
-#[derive(ZeroizeOnDrop)]
-struct Files {
-    private: Vec<u8>,
-    public: Vec<u8>,
 }
 
 #[derive(Deserialize)]
@@ -92,15 +85,14 @@ impl Jwt {
             "" => Ok(Vec::new()),
             path => fs::read(path).map_err(|error| format!("{name} {path}: {error}")),
         };
-        let files = Files {
-            private: read("priv-key")?,
-            public: read("pub-key")?,
-        };
+        // The contents of the key files are wiped when dropped.
+        let private = Zeroizing::new(read("priv-key")?);
+        let public = Zeroizing::new(read("pub-key")?);
         let ttl = match option("ttl") {
             "" => DEFAULT_TTL,
             ttl => go::parse_duration(ttl)?,
         };
-        Jwt::new(option("sign-method"), &files.private, &files.public, ttl)
+        Jwt::new(option("sign-method"), &private, &public, ttl)
     }
 
     fn new(method: &str, private: &[u8], public: &[u8], ttl: Duration) -> Result<Jwt, String> {
