@@ -237,8 +237,13 @@ def errors_page(_):
     texts = {name: string(text).replace(":?}", "}") for name, _, text in errors}
 
     source = (SOURCE / "cmdline/advice.rs").read_text().partition("#[cfg(test)]")[0]
-    rows = find_all(rf"^    Row\(\s*(?:({STRING})|\w+::(\w+)\.text\(\)),\s+({STRING})", source, source.count("\n    Row("))
-    advice = {texts[name] if name else string(words): string(text) for words, name, text in rows}
+    tls_arms, _, arms = source.partition("fn for_cause")
+    # Two arms have no text: the one for TLS, and the one for all other errors of the API.
+    rows = find_all(rf'(?:// (".*")\s+)?(?:\w+\()?(\w+)\)? => \{{?\s*({STRING})', arms, arms.count(" => ") - 2)
+    advice = {}
+    for comment, name, text in rows:
+        for words in re.findall(r'"(.*?)"', comment) or [texts[name]]:
+            advice[words] = string(text)
 
     def advice_on(message):
         return next((text for words, text in advice.items() if words in message), "")
@@ -250,13 +255,9 @@ def errors_page(_):
         title = f"## {code.replace('Cancelled', 'Canceled')} ({CODES.index(code)})"
         blocks += [title, "\n".join(error_item(message, advice_on(message)) for message in messages)]
 
-    reissue = string(re.search(rf"REISSUE: &str = ({STRING})", (SOURCE / "net/tls/errors.rs").read_text())[1])
-    pattern = rf"words: (?:({STRING})|kv_net::tls::(REISSUE)),\s+problem: ({STRING}),\s+fix: ({STRING})"
-    rows = find_all(pattern, source, source.count("\n    Tls {"))
-    tls = [
-        error_item(reissue if name else string(words).strip(), f"{string(problem)}.\n{string(fix)}")
-        for words, name, problem, fix in rows
-    ]
+    parts = dict(re.findall(rf"Cause::(\w+),\s+({STRING})", (SOURCE / "net/tls/errors.rs").read_text()))
+    rows = find_all(rf"(\w+) => \(\s+({STRING}),\s+({STRING})", tls_arms, tls_arms.count(" => "))
+    tls = [error_item(string(parts[name]).strip(), f"{string(problem)}.\n{string(fix)}") for name, problem, fix in rows]
     others = [error_item(words, text) for words, text in advice.items() if words not in texts.values()]
     return [
         *blocks, "## TLS", "The first entry that is a part of the message applies.", "\n".join(tls),

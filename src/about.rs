@@ -5,7 +5,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use kv_cmdline::complete::shells;
-use kv_cmdline::{Exit, Failure, Voice, examples, help, parse};
+use kv_cmdline::{Failure, Voice, examples, help, parse};
 
 use crate::{manual, programs};
 
@@ -148,8 +148,5 @@ fn print(bytes: &[u8]) -> ExitCode {
 
 fn usage_error(message: &str) -> ExitCode {
     let advice = "Run 'kv --help' for usage.\n".into();
-    kv_cmdline::end(
-        Voice::Own,
-        Err(Failure::usage(Exit::Error, message).with_advice(advice)),
-    )
+    kv_cmdline::end(Voice::Own, Err(Failure::error(message).with_advice(advice)))
 }

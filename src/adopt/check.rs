@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use kv_base::Fault;
+use kv_base::{Fault, Reason, reason};
+use kv_client::Cause;
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Failure, Voice, progress, terminal};
 use kv_ctl::Globals;
@@ -54,11 +55,13 @@ impl Check {
     pub(crate) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let shown = self.path.display().to_string();
         let found = self.path.metadata();
-        let found =
-            found.map_err(|error| Failure::error(kv_cmdline::unreadable(&shown, &error)))?;
+        let found = found.map_err(|error| Reason::open(&shown, &error))?;
         if found.is_file() && is_certificate(&self.path) {
             let checked = tls::check_certificate(&shown, &globals.key, &globals.cacert);
-            checked.map_err(|reason| Failure::error(format!("kv rejects {shown}: {reason}")))?;
+            let context = format!("kv rejects {shown}");
+            if let Some(why) = checked.map_err(|reason| reason.context(&context))? {
+                return Err(Failure::caused(why.cause.map(Cause::Tls), why.text).context(context));
+            }
             let rest = if globals.key.is_empty() || globals.cacert.is_empty() {
                 " For a full check, add --key and --cacert."
             } else {
@@ -77,8 +80,8 @@ impl Check {
             file(&self.path)
         };
         bar.finish_and_clear();
-        let report =
-            report.map_err(|fault| Failure::error(format!("cannot import {shown}: {fault}")))?;
+        let report = report
+            .map_err(|fault| Reason::from(fault).context(format!("cannot import {shown}")))?;
         let report = format!("{shown} {}\n", report.join("\n"));
         kv_cmdline::write(terminal::wrap(&report, Terminal::output()).as_bytes())
     }
@@ -127,7 +130,7 @@ async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     let contents = (!is_running).then(|| database.read(&mut |_, _| Ok(())));
     let contents = contents.transpose()?;
     let needed = import::needed_bytes(&directory, contents.as_ref());
-    let free = import::check_space(dirs, needed).map_err(|fault| if is_running { Fault::NoResource(format!(
+    let free = import::check_space(dirs, needed).map_err(|fault| if is_running { Fault::NoResource(reason!(
             "{fault}. While etcd runs, this includes its free pages: defragment it, or check a snapshot"
         ))
 } else { fault
@@ -156,7 +159,7 @@ async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
         Some(None) => {}
         Some(Some(reason)) => {
             let reason = format!("kv would reject the peer certificate of this member: {reason}");
-            return Err(Fault::Misconfigured(reason));
+            return Err(Fault::Misconfigured(reason.into()));
         }
         None => {
             let warning = "the peer certificate was not checked, because the peer URL does not answer. Pass its file to \

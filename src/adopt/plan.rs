@@ -119,7 +119,8 @@ fn next_steps(members: &[Member]) -> String {
             text += "    It does not publish its flags, so they were not checked.\n";
         }
     }
-    if text.contains(NO_DIR) {
+    let lacks_dir = |member: &Member| member.flags().data_dir.is_empty();
+    if members.iter().any(lacks_dir) {
         text += &format!("Replace {NO_DIR} with the member's data directory.\n");
     }
     text + "Then follow docs/guides/cluster-from-etcd.md.\n"
@@ -151,7 +152,7 @@ impl Member {
             ),
             Ok(_) => None,
             Err(Refusal::Syntax(reason) | Refusal::Stray(reason)) => {
-                let reason = reason.lines().next().unwrap_or_default();
+                let reason = reason.text.lines().next().unwrap_or_default();
                 Some(format!(
                     "kv rejects its command line: {}; restart etcd without it.",
                     reason.replace(char::is_control, "?")
@@ -160,12 +161,17 @@ impl Member {
         }
     }
 
-    /// Returns the command that checks the member's data.
-    fn check_command(&self) -> String {
-        let values = match self.args.as_deref().map(flags::parse) {
+    /// Returns the member's flags, or the defaults if they are unknown.
+    fn flags(&self) -> Box<flags::FlagValues> {
+        match self.args.as_deref().map(flags::parse) {
             Some(Ok(Request::Run(values))) if values.config_file.is_empty() => values,
             _ => Box::default(),
-        };
+        }
+    }
+
+    /// Returns the command that checks the member's data.
+    fn check_command(&self) -> String {
+        let values = self.flags();
         let path = |text: &str| (!text.is_empty()).then(|| quote(text));
         let wal = path(&values.wal_dir).map_or(String::new(), |dir| format!(" --wal-dir={dir}"));
         let dir = path(&values.data_dir).unwrap_or_else(|| NO_DIR.into());

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use indicatif::ProgressBar;
+use kv_base::Reason;
 use object_store::local::LocalFileSystem;
 use object_store::prefix::PrefixStore;
 use object_store::{MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt};
@@ -47,12 +48,7 @@ impl Bucket {
             return Ok(());
         }
         let created = DirBuilder::new().recursive(true).mode(0o700).create(url);
-        created.map_err(|error| {
-            Error::Failed(format!(
-                "cannot create {url}: {}",
-                kv_cmdline::reason(&error)
-            ))
-        })
+        Ok(created.map_err(|error| Reason::os(&error).context(format!("cannot create {url}")))?)
     }
 
     pub(super) fn open(url: &str) -> Result<Bucket> {

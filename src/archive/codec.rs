@@ -16,6 +16,7 @@ use std::path::Path;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::{digest, hkdf, hmac, rand};
+use kv_base::Reason;
 use zeroize::Zeroizing;
 
 use super::{Error, Result};
@@ -34,21 +35,19 @@ pub(super) struct Keys(Vec<Key>);
 
 impl Keys {
     pub(super) fn read(path: &Path) -> Result<Keys> {
-        let invalid = |reason: &str| {
-            Error::Failed(format!(
-                "cannot use the key file {}: {reason}; each line must be a key from:  openssl rand -hex 32",
-                path.display()
-            ))
+        let invalid = |reason: Reason| {
+            let reason = reason.context(format!("cannot use the key file {}", path.display()));
+            let advice = "; each line must be a key from:  openssl rand -hex 32";
+            Error::Local(reason.map(|text| text + advice))
         };
-        let text =
-            std::fs::read_to_string(path).map_err(|error| invalid(&kv_cmdline::reason(&error)))?;
+        let text = std::fs::read_to_string(path).map_err(|error| invalid(Reason::os(&error)))?;
         let keys: Option<Vec<Key>> = Zeroizing::new(text)
             .split_whitespace()
             .map(Key::parse)
             .collect();
         let keys = keys.filter(|keys| !keys.is_empty());
         keys.map(Keys)
-            .ok_or_else(|| invalid("expected 64 hexadecimal digits"))
+            .ok_or_else(|| invalid("expected 64 hexadecimal digits".into()))
     }
 
     /// The key for new chains.

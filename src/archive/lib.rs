@@ -39,7 +39,7 @@ use std::{fmt, io};
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use kv_adopt::follow::side::Stop;
-use kv_base::Fault;
+use kv_base::{Fault, Reason, os_text};
 use kv_cmdline::{Exit, Failure, Voice, driver, parse};
 use kv_ctl::{Context, Globals};
 use kv_runtime::signals::Signals;
@@ -75,7 +75,7 @@ enum Command {
 
 impl Command {
     async fn run(self, context: &mut Context) -> std::result::Result<(), Failure> {
-        let mut signals = Signals::new().map_err(Failure::error)?;
+        let mut signals = Signals::new()?;
         match self {
             Command::Run(command) => command.run(context, signals).await,
             Command::Status(command) => until_signal(command.run(context), &mut signals).await,
@@ -170,7 +170,9 @@ enum Error {
     Failed(String),
     #[error(transparent)]
     Cluster(#[from] Stop),
-    #[error("cannot use a temporary file: {}; free some disk space, or choose another directory", kv_cmdline::reason(.0))]
+    #[error(transparent)]
+    Local(#[from] Reason),
+    #[error("cannot use a temporary file: {}; free some disk space, or choose another directory", os_text(.0))]
     Scratch(#[from] io::Error),
 }
 
@@ -188,14 +190,19 @@ impl From<Fault> for Error {
     fn from(fault: Fault) -> Error {
         match fault {
             Fault::Damaged { .. } => Error::Damaged(fault.to_string()),
-            _ => Error::Failed(fault.to_string()),
+            _ => Error::Local(fault.into()),
         }
     }
 }
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
-        Failure::error(error)
+        match error {
+            Error::Damaged(text) | Error::Failed(text) => text.into(),
+            Error::Cluster(stop) => stop.into(),
+            Error::Local(reason) => reason.into(),
+            Error::Scratch(ref source) => Reason::os(source).map(|_| error.to_string()).into(),
+        }
     }
 }
 

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
 use http::{HeaderValue, Request, Response, StatusCode};
-use kv_cmdline::{Exit, Failure};
+use kv_base::Reason;
+use kv_cmdline::Failure;
 use kv_net::rpc::body::{Body, answer};
 use kv_net::{Bound, Remote, RequestBody, Service, Settings, Url};
 use kv_runtime::task;
@@ -31,12 +32,8 @@ impl Metrics {
         self: &Arc<Metrics>,
         urls: &str,
     ) -> Result<task::Set<std::io::Result<()>>, Failure> {
-        let invalid = |reason: String| {
-            Failure::new(
-                Exit::BadArgs,
-                format!("invalid --listen-metrics-urls: {reason}"),
-            )
-        };
+        let invalid =
+            |reason: Reason| Failure::args(reason.context("invalid --listen-metrics-urls"));
         let urls = Url::parse_list(urls).map_err(invalid)?;
         if urls.iter().any(Url::is_secure) {
             return Err(invalid("the archiver serves no TLS; use http".into()));
@@ -51,7 +48,7 @@ impl Metrics {
             is_essential: true,
         };
         let mut listeners = task::Set::default();
-        for bound in Bound::bind_all(&urls, false).map_err(Failure::error)? {
+        for bound in Bound::bind_all(&urls, false)? {
             let listener = kv_net::serve(
                 bound,
                 self.clone(),

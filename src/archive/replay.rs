@@ -196,7 +196,7 @@ impl State {
         )?;
         out.flush()?;
         fs::remove_file(packed)?;
-        let invalid = |failure: Failure| Error::damaged(&path, failure.message.unwrap_or_default());
+        let invalid = |failure: Failure| Error::damaged(&path, failure);
         let database = Database::open(&snapshot, Duration::ZERO).map_err(invalid)?;
         bar.finish_and_clear();
         let bar = progress::bytes(Voice::Own, "loading", snapshot.metadata()?.len());

@@ -7,6 +7,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::{LocalCause, Reason};
+
 /// An error after which a member or a command cannot continue. The text names the cause and, if known, the fix.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Fault {
@@ -27,11 +29,11 @@ pub enum Fault {
     Outdated(String),
     /// Another process has locked the files. The operator waits for that process, or stops it.
     #[error("{0}")]
-    InUse(String),
+    InUse(Reason),
     /// A flag is invalid, or contradicts another flag, the stored data or the running cluster. The operator changes the
     /// flag.
     #[error("{0}")]
-    Misconfigured(String),
+    Misconfigured(Reason),
     /// A directory lacks the expected files, or has files that do not belong there. The operator mounts the disk, puts
     /// the right files back, or chooses another directory. There is no automatic repair: the files may be the only copy.
     #[error("{0}")]
@@ -46,15 +48,15 @@ pub enum Fault {
     /// The other members or the discovery service are unreachable, or do not admit this member. The operator restores
     /// the quorum or adds the member, and starts it again.
     #[error("{0}")]
-    CannotJoin(String),
+    CannotJoin(Reason),
     /// The import of etcd's data directory failed, and etcd's files are unchanged. The operator removes the cause and
     /// starts kv again, or continues with etcd.
     #[error("{0}")]
-    CannotImport(String),
+    CannotImport(Reason),
     /// The machine cannot provide an address, file descriptors or the disk space for an import. The operator frees the
     /// resource, or raises its limit.
     #[error("{0}")]
-    NoResource(String),
+    NoResource(Reason),
     /// The log, the storage engine or a task has stopped, usually after another fault. The operator looks for that
     /// fault in the server's log, and restarts the member.
     #[error("{0}")]
@@ -84,6 +86,17 @@ impl Fault {
         matches!(self, Fault::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
     }
 
+    pub(crate) fn cause(&self) -> Option<LocalCause> {
+        use Fault::*;
+        match self {
+            Io { source, .. } => LocalCause::of(source),
+            Damaged { .. } => Some(LocalCause::Damaged),
+            InUse(reason) | Misconfigured(reason) | NoResource(reason) => reason.cause,
+            CannotJoin(reason) | CannotImport(reason) => reason.cause,
+            Outdated(_) | WrongFiles(_) | Unsupported(_) | Diverged(_) | Stopped(_) => None,
+        }
+    }
+
     pub fn io(action: &'static str, path: impl Into<PathBuf>, source: std::io::Error) -> Fault {
         Fault::Io {
             action,
@@ -99,8 +112,8 @@ impl Fault {
         }
     }
 
-    pub fn no_resource(error: impl std::error::Error) -> Fault {
-        Fault::NoResource(error.to_string())
+    pub fn no_resource(error: std::io::Error) -> Fault {
+        Fault::NoResource(error.into())
     }
 }
 
@@ -121,17 +134,17 @@ mod tests {
         assert!(Fault::damaged("db", "wrong checksum").is_damage());
         assert!(Fault::Outdated(String::new()).is_damage());
         let others = [
-            Fault::InUse,
-            Fault::Misconfigured,
-            Fault::WrongFiles,
-            Fault::Unsupported,
-            Fault::Diverged,
-            Fault::CannotJoin,
-            Fault::CannotImport,
-            Fault::NoResource,
-            Fault::Stopped,
+            Fault::InUse("".into()),
+            Fault::Misconfigured("".into()),
+            Fault::WrongFiles("".into()),
+            Fault::Unsupported("".into()),
+            Fault::Diverged("".into()),
+            Fault::CannotJoin("".into()),
+            Fault::CannotImport("".into()),
+            Fault::NoResource("".into()),
+            Fault::Stopped("".into()),
         ];
-        for fault in others.map(|kind| kind(String::new())) {
+        for fault in others {
             assert!(!fault.is_damage() && !fault.is_full(), "{fault:?}");
         }
     }

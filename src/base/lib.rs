@@ -4,8 +4,10 @@
 
 pub mod disk_space;
 mod fault;
+mod reason;
 pub mod tables;
 mod uptime;
 
 pub use fault::{Fault, os_text};
+pub use reason::{LocalCause, Reason};
 pub use uptime::Uptime;

@@ -175,17 +175,14 @@ impl Global {
     /// Builds the client configuration, with the endpoints rotated to start at index `first`.
     pub(crate) fn config(&self, first: usize) -> Result<Config, Failure> {
         let options = tls::Options {
-            cert: self.cert.clone(),
-            key: self.key.clone(),
-            trusted_ca: self.cacert.clone(),
             skip_verify: self.insecure_skip_tls_verify,
             cluster_key: tls::Issuance::for_command(&self.cluster_key_file, !self.user.is_empty()),
-            ..tls::Options::default()
+            ..tls::Options::from_files(&self.cert, &self.key, &self.cacert)
         };
         let mut endpoints = self.endpoints.clone();
         endpoints.rotate_left(first % self.endpoints.len().max(1));
         let mut config = Config::new(endpoints);
-        (config.dialer, config.tls) = Dialer::of_user(options).map_err(Failure::error)?;
+        (config.dialer, config.tls) = Dialer::of_user(options)?;
         if !self.dial_timeout.is_zero() {
             config.dial_timeout = self.dial_timeout;
         }

@@ -23,13 +23,10 @@ impl KeySpace {
     /// `zipf` is the exponent of the Zipf distribution; 0 means uniform.
     pub(crate) fn new(size: i64, sequential: bool, zipf: f64) -> Result<KeySpace, Failure> {
         let positive = u64::try_from(size).ok().filter(|size| *size > 0);
-        let size = positive.ok_or_else(|| {
-            Failure::error(format!("expected positive --key-space-size, got ({size})"))
-        })?;
+        let size =
+            positive.ok_or_else(|| format!("expected positive --key-space-size, got ({size})"))?;
         if !zipf.is_finite() || zipf < 0.0 {
-            return Err(Failure::error(format!(
-                "expected --zipf to be 0 or more, got ({zipf})"
-            )));
+            return Err(format!("expected --zipf to be 0 or more, got ({zipf})").into());
         }
         let order = match sequential {
             true => Order::Sequential,

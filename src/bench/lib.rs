@@ -124,8 +124,7 @@ fn usage_error(voice: Voice, failure: &Failure) -> ExitCode {
     if voice == Voice::Own {
         return ExitCode::from(failure.exit.code());
     }
-    let message = failure.message.as_deref().unwrap_or_default();
-    kv_cmdline::eprint(&format!("{message}\n"));
+    kv_cmdline::eprint(&format!("{failure}\n"));
     ExitCode::from(255)
 }
 
@@ -133,8 +132,7 @@ fn usage_error(voice: Voice, failure: &Failure) -> ExitCode {
 fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {
     match outcome {
         Err(failure) if voice == Voice::Etcd => {
-            let message = failure.message.unwrap_or_default();
-            kv_cmdline::eprint(&format!("{message}{}\n", failure.advice));
+            kv_cmdline::eprint(&format!("{failure}{}\n", failure.advice));
             ExitCode::FAILURE
         }
         outcome => kv_cmdline::end(voice, outcome),
@@ -166,8 +164,7 @@ fn run(voice: Voice, line: &Line<'_>) -> Result<(), Failure> {
     }
     let command = bench.command.unwrap_or(Command::Mixed(bench.mixed));
     global.complete()?;
-    let runtime = command.runtime().enable_all().build();
-    let runtime = runtime.map_err(Failure::error)?;
+    let runtime = command.runtime().enable_all().build()?;
     let outcome = task::run(&runtime, command.run(&global));
     // Add the usage text to errors about arguments.
     let outcome = outcome.map_err(|failure| match failure.exit {

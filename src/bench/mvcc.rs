@@ -1,6 +1,7 @@
 //! `bench mvcc put`: benchmarks the MVCC store in this process, without a server.
 
 use std::fs;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
@@ -75,16 +76,15 @@ impl Mvcc {
         }
         let name = format!("kv-mvcc-bench-{}", std::process::id());
         let dir = std::env::temp_dir().join(name);
-        fs::create_dir_all(&dir).map_err(Failure::error)?;
-        let measured = Tables::open_offline(&dir)
-            .map_err(Failure::error)
-            .and_then(|tables| self.measure(put, &tables, global));
-        fs::remove_dir_all(&dir).map_err(Failure::error)?;
+        fs::create_dir_all(&dir)?;
+        let measured = self.measure(put, &dir, global);
+        fs::remove_dir_all(&dir)?;
         measured
     }
 
-    fn measure(&self, wanted: &Put, tables: &Tables, global: &Global) -> Result<Outcome, Failure> {
-        let mut store = Store::restore(tables, CACHE_BYTES).map_err(Failure::error)?;
+    fn measure(&self, wanted: &Put, dir: &Path, global: &Global) -> Result<Outcome, Failure> {
+        let tables = &Tables::open_offline(dir)?;
+        let mut store = Store::restore(tables, CACHE_BYTES)?;
         if global.voice == Voice::Etcd {
             kv_cmdline::say(r#"{"level":"info","msg":"kvstore restored","current-rev":1}"#);
         }
@@ -110,7 +110,7 @@ impl Mvcc {
             tables.write(batch, 0);
             waiting += 1;
             if waiting >= self.batch_limit || flushed.elapsed() >= interval {
-                tables.flush().map_err(Failure::error)?;
+                tables.flush()?;
                 (flushed, waiting) = (Instant::now(), 0);
             }
             // Record each key of the transaction as one request.

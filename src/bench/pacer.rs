@@ -34,9 +34,7 @@ impl Plan {
             return Ok(self);
         }
         if self.rate == 0 {
-            return Err(Failure::error(
-                "with this command, --duration needs --put-rate",
-            ));
+            return Err("with this command, --duration needs --put-rate".into());
         }
         Ok(Plan {
             total: (self.duration.as_secs_f64() * self.rate as f64).ceil() as u64,

@@ -84,14 +84,10 @@ impl Range {
             ));
         }
         if self.paginate && self.limit > 0 {
-            return Err(Failure::error(
-                "--paginate and --limit are mutually exclusive",
-            ));
+            return Err("--paginate and --limit are mutually exclusive".into());
         }
         if self.count_only && self.keys_only {
-            return Err(Failure::error(
-                "`--keys-only` and `--count-only` cannot be set at the same time",
-            ));
+            return Err("`--keys-only` and `--count-only` cannot be set at the same time".into());
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use kv_api::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
 use kv_api::mvccpb::Event;
-use kv_client::{Client, Keys, MAX_UNREAD_BYTES, MAX_UNREAD_RESPONSES};
+use kv_client::{Cause, Client, Keys, MAX_UNREAD_BYTES, MAX_UNREAD_RESPONSES};
 use kv_cmdline::Failure;
 use kv_runtime::task;
 
@@ -279,7 +279,7 @@ async fn listen(streams: Vec<Stream>, start: Instant, received: &Recorder) -> Re
         readers.spawn("read events", stream.read(start, received.clone()));
     }
     while let Some(reader) = readers.join_next().await {
-        reader.map_err(Failure::error)?;
+        reader.map_err(|error| error.to_string())?;
     }
     Ok(())
 }
@@ -319,7 +319,10 @@ impl Stream {
             .await
             .expect("the stream holds a sender");
         match response? {
-            refused if refused.canceled => Err(Failure::error(refused.cancel_reason)),
+            refused if refused.canceled => {
+                let reason = &refused.cancel_reason;
+                Err(Failure::caused(Cause::from_remote(reason), reason))
+            }
             _ => Ok(()),
         }
     }

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use std::{fs, io};
 
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum, ValueHint, value_parser};
+use kv_base::{Reason, reason};
 use kv_cmdline::{Failure, Voice, help};
 use kv_net::tls::{ClusterKey, is_from_client_ca, is_key_of};
 
@@ -95,10 +96,10 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     kv_cmdline::end(Voice::Own, outcome)
 }
 
-fn init(file: &str) -> Result<String, String> {
+fn init(file: &str) -> Result<String, Reason> {
     let path = Path::new(file);
     if path.exists() {
-        return Err(format!(
+        return Err(reason!(
             "{file} already exists; choose another name, or replace the key with `kv cert rotate`"
         ));
     }
@@ -108,7 +109,7 @@ fn init(file: &str) -> Result<String, String> {
     ))
 }
 
-fn rotate(step: Step, file: &str) -> Result<String, String> {
+fn rotate(step: Step, file: &str) -> Result<String, Reason> {
     let mut key = ClusterKey::read(file)?;
     let (done, next) = match step {
         Step::Add => (
@@ -127,10 +128,10 @@ fn rotate(step: Step, file: &str) -> Result<String, String> {
 }
 
 impl Client {
-    fn issue(&self) -> Result<String, String> {
+    fn issue(&self) -> Result<String, Reason> {
         let name = &self.name;
         if name.is_empty() || name.contains('/') || name == "ca" {
-            return Err(format!(
+            return Err(reason!(
                 "invalid name {name:?}: it names two files, so it cannot be empty, be \"ca\" or contain a slash"
             ));
         }
@@ -146,7 +147,7 @@ impl Client {
             .iter()
             .find(|(file, is_own)| !is_own && Path::new(file).exists())
         {
-            return Err(format!(
+            return Err(reason!(
                 "{file} is not from `kv cert client`, and would be overwritten; choose another name, or pass --out"
             ));
         }
@@ -165,16 +166,12 @@ impl Client {
     }
 }
 
-fn write(path: &Path, mode: u32, text: &str) -> Result<(), String> {
+fn write(path: &Path, mode: u32, text: &str) -> Result<(), Reason> {
     replace(path, mode, text).map_err(|error| unwritable(path, &error))
 }
 
-fn unwritable(path: &Path, error: &io::Error) -> String {
-    format!(
-        "cannot write {}: {}",
-        path.display(),
-        kv_cmdline::reason(error)
-    )
+fn unwritable(path: &Path, error: &io::Error) -> Reason {
+    Reason::os(error).context(format!("cannot write {}", path.display()))
 }
 
 /// Creates a file with `mode`, or replaces it atomically. A replaced file keeps its owner and mode, so that a service

@@ -15,15 +15,15 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kv_api::error::{Detailed, Unlisted};
-use kv_net::tls::{Cause, Summary};
+use kv_net::tls::{self, Summary};
 use kv_net::{Address, Dialer, Page, Stream, Target};
 use tokio::io::BufReader;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::Metrics;
 use crate::outgoing::Outgoing;
 use crate::ranking::Ranking;
+use crate::{Cause, Metrics};
 
 /// HTTP/2 connection window, in bytes. It is the maximum, so that unread responses do not block other calls.
 const CONNECTION_WINDOW: u32 = i32::MAX as u32;
@@ -145,7 +145,7 @@ impl Endpoint {
                 Err(error) => reason(&error),
             };
             Problem {
-                tls: tls_failure.get().copied(),
+                known: tls_failure.get().copied().map(Cause::Tls),
                 ..Problem::new("", reason.kind(), reason)
             }
         });
@@ -153,7 +153,7 @@ impl Endpoint {
             biased;
             problem = &mut ended => Err(Problem {
                 cause: format!("error reading server preface: {}", problem.cause),
-                tls: problem.tls.or(Some(Cause::Closed)),
+                known: problem.known.or(Some(Cause::Tls(tls::Cause::Closed))),
                 ..problem
             }),
             _ = greeting => Ok((connection, ended)),
@@ -176,13 +176,12 @@ impl Endpoint {
 
     /// Rewrites a dial error in the wording of gRPC for Go.
     fn unreached(&self, error: &io::Error) -> Problem {
-        match self.target.address.dial_failure(error) {
+        let known = Cause::of_dial(&self.target.address, error);
+        let problem = match self.target.address.dial_failure(error) {
             Some(cause) => Problem::new(DIALING, error.kind(), cause),
-            None => Problem {
-                tls: Cause::of(error),
-                ..Problem::new("transport: ", error.kind(), error)
-            },
-        }
+            None => Problem::new("transport: ", error.kind(), error),
+        };
+        Problem { known, ..problem }
     }
 }
 
@@ -196,7 +195,8 @@ pub struct Problem {
     pub(super) prefix: &'static str,
     pub(super) kind: io::ErrorKind,
     pub cause: String,
-    pub tls: Option<Cause>,
+    /// The cause as a value, if there is advice for it.
+    pub known: Option<Cause>,
 }
 
 impl Problem {
@@ -206,7 +206,7 @@ impl Problem {
             prefix,
             kind,
             cause,
-            tls: None,
+            known: None,
         }
     }
 }

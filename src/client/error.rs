@@ -1,9 +1,11 @@
 //! The client's error type. Its texts match those of etcd's client.
 
-use std::fmt;
 use std::time::Duration;
+use std::{fmt, io};
 
 use kv_api::error::{ApiError, CODE_NAMES, Detailed, StatusKind, Unlisted, received_status};
+use kv_base::LocalCause;
+use kv_net::{Address, tls};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -11,6 +13,50 @@ use crate::endpoint::Problem;
 
 /// Tolerated difference between the client's timer and the server's timer for the same deadline.
 const TIMER_MARGIN: Duration = Duration::from_millis(10);
+
+/// The cause of an error, by which the command line chooses its advice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    Api(ApiError),
+    Deadline,
+    Tls(tls::Cause),
+    NothingListens,
+    /// The name of an endpoint has no address.
+    Lookup,
+    Local(LocalCause),
+}
+
+impl Cause {
+    /// Classifies a failed lookup, connection attempt or handshake.
+    pub fn of_dial(address: &Address, error: &io::Error) -> Option<Cause> {
+        match (address.dial_failure(error), error.raw_os_error()) {
+            (Some(_), None) => Some(Cause::Lookup),
+            (Some(_), Some(_)) => LocalCause::of(error).map(Cause::Local),
+            (None, _) => tls::Cause::of(error).map(Cause::Tls),
+        }
+    }
+
+    /// Recognises the text of a status or of a cancel reason. Proxies and members quote their own errors there.
+    pub fn from_remote(text: &str) -> Option<Cause> {
+        use LocalCause::*;
+        let general = [
+            ("dial tcp: lookup", Cause::Lookup),
+            (Unlisted::ContextDeadline.text(), Cause::Deadline),
+        ];
+        // `Timeout` also matches the longer texts that begin with its own.
+        let api = ApiError::ALL
+            .iter()
+            .map(|api| (api.text(), Cause::Api(*api)));
+        let files = [
+            ("damaged data in", Cause::Local(Damaged)),
+            ("no space left on device", Cause::Local(DiskFull)),
+            ("permission denied", Cause::Local(NoAccess)),
+        ];
+        let mut parts = general.into_iter().chain(api).chain(files);
+        let tls = tls::Cause::from_remote(text).map(Cause::Tls);
+        tls.or_else(|| Some(parts.find(|(part, _)| text.contains(part))?.1))
+    }
+}
 
 /// The reason why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,6 +120,18 @@ impl Error {
         }
     }
 
+    pub fn cause(&self) -> Option<Cause> {
+        match self {
+            Error::Status { message, .. } => Cause::from_remote(message),
+            Error::DeadlineExceeded => Some(Cause::Deadline),
+            Error::Refused { rejection, .. } => match rejection {
+                Some(problem) => problem.known,
+                None => Some(Cause::NothingListens),
+            },
+            Error::Canceled | Error::Setup(_) => None,
+        }
+    }
+
     /// Returns the matching etcd API error, if there is one.
     pub fn refusal(&self) -> Option<ApiError> {
         match self.kind() {
@@ -120,22 +178,11 @@ impl From<Status> for Error {
     }
 }
 
-impl From<ApiError> for Error {
-    fn from(refusal: ApiError) -> Error {
-        Error::from(Status::from(refusal))
-    }
-}
-
-impl From<Unlisted> for Error {
-    fn from(refusal: Unlisted) -> Error {
-        Error::from(Status::from(refusal))
-    }
-}
-
-impl From<Detailed> for Error {
-    fn from(refusal: Detailed) -> Error {
-        Error::from(Status::from(refusal))
-    }
+kv_base::conversions! {
+    Error:
+    |refusal: ApiError| Status::from(refusal).into(),
+    |refusal: Unlisted| Status::from(refusal).into(),
+    |refusal: Detailed| Status::from(refusal).into(),
 }
 
 impl From<Error> for Status {

@@ -53,7 +53,7 @@ pub use codec::Responses;
 pub use concurrency::{Observer, QueueEntry, Session};
 pub use discovery::discover;
 pub use endpoint::{Endpoint, Keepalive, Meter, Problem, ResponseBody};
-pub use error::Error;
+pub use error::{Cause, Error};
 pub use forward::Forwarded;
 pub use keys::Keys;
 pub use kv::Kv;

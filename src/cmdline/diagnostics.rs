@@ -1,9 +1,12 @@
 //! Details that only `kv` adds to an error message.
 
+use kv_client::Cause;
+
 /// Facts that explain why a command failed, such as the members that do not respond.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Diagnostics {
     pub text: String,
+    pub cause: Option<Cause>,
     /// Values for the upper-case placeholders in advice, such as 57 for `REVISION`.
     pub names: Vec<(&'static str, String)>,
 }
@@ -12,8 +15,12 @@ impl Diagnostics {
     pub fn new(text: impl Into<String>) -> Diagnostics {
         Diagnostics {
             text: text.into(),
-            names: Vec::new(),
+            ..Diagnostics::default()
         }
+    }
+
+    pub fn with_cause(self, cause: Option<Cause>) -> Diagnostics {
+        Diagnostics { cause, ..self }
     }
 
     pub fn with(mut self, name: &'static str, value: impl ToString) -> Diagnostics {

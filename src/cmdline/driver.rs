@@ -30,7 +30,7 @@ pub fn read<T: FromArgMatches>(
 /// Runs a command to its end, on a runtime that has only this thread.
 pub fn block_on<T>(command: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
-    let runtime = builder.enable_all().build().map_err(Failure::error)?;
+    let runtime = builder.enable_all().build()?;
     let outcome = task::run(&runtime, command);
     // Do not wait for threads: one may be blocked on standard input, or on a write to the terminal.
     runtime.shutdown_background();

@@ -1,10 +1,12 @@
 //! The result of a failed command: an exit code that scripts rely on, and an error message.
 
-use std::fmt;
+use std::{fmt, io};
 
-use kv_client::history;
+use kv_base::{Fault, Reason, conversions};
+use kv_client::{Cause, history};
 
 use crate::diagnostics::Diagnostics;
+use crate::parse::FlagError;
 
 /// The exit codes of etcdctl.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +41,8 @@ impl Exit {
 }
 
 /// The exit code and error output of a failed command.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", message.as_deref().unwrap_or_default())]
 pub struct Failure {
     pub exit: Exit,
     /// Printed after `Error: `. `None` if the error has already been printed.
@@ -48,15 +51,23 @@ pub struct Failure {
     pub advice: String,
     /// Diagnostics about the cause.
     pub diagnostics: Diagnostics,
-    /// True if the user's input is invalid. The message may quote that input, so it must not select advice.
-    pub is_usage: bool,
+    /// Selects the advice and the diagnostics.
+    pub cause: Option<Cause>,
 }
 
 impl Failure {
-    pub fn new(exit: Exit, message: impl fmt::Display) -> Failure {
+    pub fn new(exit: Exit, error: impl Into<Failure>) -> Failure {
+        Failure {
+            exit,
+            ..error.into()
+        }
+    }
+
+    pub fn caused(cause: Option<Cause>, message: impl fmt::Display) -> Failure {
         Failure {
             message: Some(message.to_string()),
-            ..Failure::reported(exit)
+            cause,
+            ..Failure::reported(Exit::Error)
         }
     }
 
@@ -67,15 +78,7 @@ impl Failure {
             message: None,
             advice: String::new(),
             diagnostics: Diagnostics::default(),
-            is_usage: false,
-        }
-    }
-
-    /// A failure that invalid input has caused. Use [`Failure::new`] to pass on an error that has advice.
-    pub fn usage(exit: Exit, message: impl fmt::Display) -> Failure {
-        Failure {
-            is_usage: true,
-            ..Failure::new(exit, message)
+            cause: None,
         }
     }
 
@@ -87,27 +90,36 @@ impl Failure {
         Ok(())
     }
 
-    pub fn error(message: impl fmt::Display) -> Failure {
+    pub fn error(message: impl Into<Failure>) -> Failure {
         Failure::new(Exit::Error, message)
     }
 
-    pub fn args(message: impl fmt::Display) -> Failure {
-        Failure::usage(Exit::BadArgs, message)
+    pub fn args(message: impl Into<Failure>) -> Failure {
+        Failure::new(Exit::BadArgs, message)
     }
 
-    pub fn feature(message: impl fmt::Display) -> Failure {
-        Failure::usage(Exit::BadFeature, message)
+    pub fn feature(message: impl Into<Failure>) -> Failure {
+        Failure::new(Exit::BadFeature, message)
     }
 
-    pub fn input(message: impl fmt::Display) -> Failure {
-        Failure::usage(Exit::InvalidInput, message)
+    pub fn input(message: impl Into<Failure>) -> Failure {
+        Failure::new(Exit::InvalidInput, message)
     }
 
-    pub fn with_diagnostics(self, diagnostics: Diagnostics) -> Failure {
-        Failure {
-            diagnostics,
-            ..self
-        }
+    /// Rewrites the message. Unlike `format!`, this keeps the cause.
+    pub fn map(self, rewrite: impl FnOnce(String) -> String) -> Failure {
+        let message = self.message.map(rewrite);
+        Failure { message, ..self }
+    }
+
+    /// Puts `context` and a colon before the message.
+    pub fn context(self, context: impl fmt::Display) -> Failure {
+        self.map(|message| format!("{context}: {message}"))
+    }
+
+    pub fn with_diagnostics(mut self, diagnostics: Diagnostics) -> Failure {
+        self.diagnostics = diagnostics;
+        self
     }
 
     /// Adds a paragraph that only `kv` prints.
@@ -120,21 +132,28 @@ impl Failure {
     }
 }
 
-impl From<kv_client::Error> for Failure {
-    fn from(error: kv_client::Error) -> Failure {
-        Failure::error(error)
-    }
+conversions! {
+    Failure:
+    |text: String| Failure::caused(None, text),
+    |text: &str| Failure::caused(None, text),
+    |reason: Reason| Failure::caused(reason.cause.map(Cause::Local), reason),
+    |error: FlagError| Failure::caused(None, error),
+    |fault: Fault| Reason::from(fault).into(),
+    |error: io::Error| Reason::from(error).into(),
+    |error: kv_client::Error| Failure::caused(error.cause(), error),
 }
 
 impl From<history::Error> for Failure {
     fn from(error: history::Error) -> Failure {
-        let advice = match error {
+        match error {
+            history::Error::Client(error) => error.into(),
+            history::Error::Watch(_, refusal) => Failure::caused(refusal.map(Cause::Api), error),
             history::Error::NoTimes | history::Error::TooEarly => {
-                "\n  Use a revision instead. To list the latest revisions:  kv log\n"
+                let advice = "\n  Use a revision instead. To list the latest revisions:  kv log\n";
+                Failure::caused(None, error).with_advice(advice.into())
             }
-            _ => "",
-        };
-        Failure::error(error).with_advice(advice.into())
+            _ => Failure::caused(None, error),
+        }
     }
 }
 

@@ -97,15 +97,3 @@ pub fn show(text: &str) {
         std::process::exit(failure.exit.code().into());
     }
 }
-
-/// Formats an error from opening `path` as Go does.
-pub fn unreadable(path: &str, error: &std::io::Error) -> String {
-    format!("open {path}: {}", reason(error))
-}
-
-/// Returns the text of an OS error as Go prints it: lower case, without the error number.
-pub fn reason(error: &std::io::Error) -> String {
-    let text = error.to_string();
-    let text = text.split(" (os error").next().unwrap_or_default();
-    text.to_lowercase()
-}

@@ -14,7 +14,7 @@ use clap::{Arg, ArgAction, Command, FromArgMatches};
 use kv_text::go;
 
 use crate::definition::{Kind, arity, flags, help_flag, names};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::help;
 use crate::voice::Voice;
 
@@ -97,26 +97,17 @@ pub fn long_flag(name: &str, value: &OsStr) -> OsString {
 }
 
 /// Why the flags of a command line are invalid.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum FlagError {
     /// An unknown long flag, with its name.
+    #[error("unknown flag: --{0}")]
     Unknown(String),
     /// An unknown letter, and the letters from there on.
+    #[error("unknown shorthand flag: '{0}' in -{1}")]
     UnknownShorthand(char, String),
     /// Invalid syntax, or a missing or invalid value, with the message.
+    #[error("{0}")]
     Invalid(String),
-}
-
-impl fmt::Display for FlagError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            FlagError::Unknown(name) => write!(f, "unknown flag: --{name}"),
-            FlagError::UnknownShorthand(letter, letters) => {
-                write!(f, "unknown shorthand flag: '{letter}' in -{letters}")
-            }
-            FlagError::Invalid(message) => f.write_str(message),
-        }
-    }
 }
 
 /// Parses a command line. The first argument is the program name and is skipped.
@@ -257,13 +248,12 @@ pub fn not_one_argument(line: &Line<'_>) -> Failure {
 
 /// Builds a usage error. Under etcd's names it includes the usage; as `kv` it points to `--help`.
 pub fn usage_error(line: &Line<'_>, message: impl fmt::Display) -> Failure {
+    let failure = Failure::from(message.to_string());
     if Voice::of_program(line.path[0]) == Voice::Etcd {
-        return Failure::usage(Exit::Error, message)
-            .with_advice(format!("{}\n", help::usage(&line.path)));
+        return failure.with_advice(format!("{}\n", help::usage(&line.path)));
     }
     let name = names(&line.path);
-    Failure::usage(Exit::Error, message)
-        .with_advice(format!("  `{name} --help` shows how it is used.\n"))
+    failure.with_advice(format!("  `{name} --help` shows how it is used.\n"))
 }
 
 /// Builds the usage error for invalid flags. As `kv`, it suggests what the user may have meant.
@@ -320,8 +310,7 @@ fn unknown_command(path: &[&Command], word: &OsStr) -> Failure {
     if !likely.is_empty() {
         message += &format!("\n\nDid you mean this?\n\t{}\n", likely.join("\n\t"));
     }
-    let failure = Failure::usage(Exit::Error, message)
-        .with_advice(format!("Run '{name} --help' for usage.\n"));
+    let failure = Failure::error(message).with_advice(format!("Run '{name} --help' for usage.\n"));
     failure.with_hint(match (&name[..], &word[..]) {
         ("kv ctl" | "kv ctl snapshot", "restore") => {
             "Snapshots are restored without a server:  kv utl snapshot restore FILE --data-dir=NEW"

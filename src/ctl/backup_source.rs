@@ -30,27 +30,29 @@ pub(crate) async fn choose(context: &mut Context) -> Result<String, Failure> {
         .endpoints
         .iter()
         .map(|endpoint| probe(endpoint, &config));
-    let (mut candidates, mut errors) = (Vec::new(), String::new());
+    let (mut candidates, mut errors, mut cause) = (Vec::new(), String::new(), None);
     for (endpoint, probed) in config.endpoints.iter().zip(join_all(probes).await) {
         match probed {
             Ok(candidate) => candidates.push(candidate),
-            Err(error) => errors.push_str(&format!("\n  {endpoint}: {error}")),
+            Err(error) => {
+                cause = cause.or(error.cause());
+                errors.push_str(&format!("\n  {endpoint}: {error}"));
+            }
         }
     }
-    let failure = |message: String| Failure::new(Exit::Interrupted, message);
     let headers = candidates
         .iter()
         .filter_map(|candidate| candidate.status.header);
     if BTreeSet::from_iter(headers.map(|header| header.cluster_id)).len() > 1 {
-        return Err(failure(
-            "the endpoints belong to different clusters; pass those of one cluster in --endpoints"
-                .into(),
+        return Err(Failure::new(
+            Exit::Interrupted,
+            "the endpoints belong to different clusters; pass those of one cluster in --endpoints",
         ));
     }
     let Some(best) = best(candidates) else {
-        return Err(failure(format!(
-            "no endpoint is a voting member that responds{errors}"
-        )));
+        let text = format!("no endpoint is a voting member that responds{errors}");
+        let failure = Failure::caused(cause, text);
+        return Err(Failure::new(Exit::Interrupted, failure));
     };
     if !best.is_current {
         warn_of_old_data(&best.endpoint);

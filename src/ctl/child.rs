@@ -1,5 +1,6 @@
 //! Describes the failure of a program that `watch` or `lock` has run, in the words of Go.
 
+use kv_base::{Reason, reason};
 use kv_text::go;
 
 /// Formats the exit status of a child process as Go does.
@@ -27,11 +28,11 @@ fn signal_name(signal: i32) -> String {
 }
 
 /// Formats an error from starting a child process as Go does.
-pub(crate) fn not_started(program: &std::ffi::OsStr, error: &std::io::Error) -> String {
+pub(crate) fn not_started(program: &std::ffi::OsStr, error: &std::io::Error) -> Reason {
     let name = program.to_string_lossy();
     if error.kind() == std::io::ErrorKind::NotFound && !name.contains('/') {
         let name = go::quote(name.as_bytes());
-        return format!("exec: {name}: executable file not found in $PATH");
+        return reason!("exec: {name}: executable file not found in $PATH");
     }
-    format!("fork/exec {name}: {}", kv_cmdline::reason(error))
+    Reason::os(error).context(format!("fork/exec {name}"))
 }

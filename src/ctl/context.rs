@@ -154,8 +154,8 @@ impl Context {
         let (globals, mut config) = (settings.globals, settings.config);
         if !globals.discovery_srv.is_empty() {
             let (domain, name) = (&globals.discovery_srv, &globals.discovery_srv_name);
-            let found = kv_client::discover(domain, name, globals.insecure_discovery).await;
-            let (found, left) = found.map_err(Failure::error)?;
+            let (found, left) =
+                kv_client::discover(domain, name, globals.insecure_discovery).await?;
             for url in left {
                 kv_cmdline::remark(format_args!(
                     "ignoring discovered insecure endpoint {url:?}"

@@ -160,7 +160,7 @@ impl Globals {
         let mut line = Line::new(vec![&command]);
         line.flags = merge(&known, typed, env, voice)?;
         line.flags.remove("cluster");
-        let mut globals: Globals = line.to_command().map_err(Failure::error)?;
+        let mut globals: Globals = line.to_command()?;
         if line.flags.get("endpoints").is_some_and(Vec::is_empty) {
             // An explicitly empty list does not fall back to the default.
             globals.endpoints.clear();
@@ -222,9 +222,6 @@ impl Globals {
             }
         }
         let options = tls::Options {
-            cert: self.cert.clone(),
-            key: self.key.clone(),
-            trusted_ca: self.cacert.clone(),
             skip_verify: self.insecure_skip_tls_verify,
             cluster_key: tls::Issuance::for_command(&self.cluster_key_file, !self.user.is_empty()),
             // With secure discovery, the servers' certificates must be valid for the SRV domain.
@@ -233,10 +230,9 @@ impl Globals {
             } else {
                 self.discovery_srv.clone()
             },
-            ..tls::Options::default()
+            ..tls::Options::from_files(&self.cert, &self.key, &self.cacert)
         };
-        let (dialer, asks) =
-            Dialer::of_user(options).map_err(|error| Failure::new(Exit::BadArgs, error))?;
+        let (dialer, asks) = Dialer::of_user(options).map_err(Failure::args)?;
         Ok((dialer, asks || !self.insecure_transport))
     }
 }

@@ -14,8 +14,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_base::disk_space;
 use kv_client::history::Keys;
-use kv_client::{Client, Config, Endpoint, Metrics};
-use kv_cmdline::advice;
+use kv_client::{Cause, Client, Config, Endpoint, Metrics};
 use kv_cmdline::complete::keys::keys;
 use kv_net::tls::Summary;
 use kv_net::{Address, Dialer, Target, Url, tls};
@@ -114,7 +113,7 @@ pub struct MemberProbe {
     /// Why the status request failed, if that is known.
     pub silence: Option<Silence>,
     /// Why the connection failed, if TLS is the cause.
-    pub tls: Option<tls::Cause>,
+    pub cause: Option<Cause>,
     /// The error of the status request, if it is one of etcd's API errors.
     pub refusal: Option<ApiError>,
     /// The reason in `/health`, if the status request failed and the server is unhealthy. That page needs no login.
@@ -159,7 +158,7 @@ impl MemberProbe {
 
     /// Returns true if the server has neither answered nor rejected the connection or the user.
     fn is_unexplained(&self) -> bool {
-        let is_rejected = self.silence.is_some() || self.tls.is_some();
+        let is_rejected = self.silence.is_some() || matches!(self.cause, Some(Cause::Tls(_)));
         self.is_silent()
             && !is_rejected
             && !self.refuses()
@@ -220,7 +219,7 @@ impl MemberProbe {
             Ok(status) => self.status = Some(status),
             // The last connection error is more useful than the timeout.
             Err(kv_client::Error::DeadlineExceeded) => match client.problem() {
-                Some(problem) => (self.problem, self.tls) = (problem.cause, problem.tls),
+                Some(problem) => (self.problem, self.cause) = (problem.cause, problem.known),
                 None => self.problem = "no answer in time".into(),
             },
             Err(error) => return self.failed(error),
@@ -232,14 +231,14 @@ impl MemberProbe {
         match error {
             // The message is left out, because the report shows the endpoint separately.
             kv_client::Error::Refused { rejection, .. } => match rejection {
-                Some(problem) => (self.problem, self.tls) = (problem.cause, problem.tls),
+                Some(problem) => (self.problem, self.cause) = (problem.cause, problem.known),
                 None => (self.problem, self.silence) = (REFUSED.into(), Some(Silence::Refused)),
             },
             error => {
                 self.problem = error.to_string();
                 self.refusal = ApiError::from_reason(error.message());
                 // A proxy reports its TLS errors in the text of a status.
-                self.tls = advice::on_tls(error.message()).map(|row| row.cause);
+                self.cause = error.cause();
             }
         }
         self
@@ -523,7 +522,8 @@ impl Cluster {
         // If kv has rejected the user's certificate, no member answers, and the rule `tls` reports it.
         let own = own_certificate(config).filter(|_| self.alive().next().is_some());
         let own = own.and_then(|(path, summary)| {
-            Some((format!("the client certificate {path}"), summary.objection?))
+            let reason = summary.objection?.text;
+            Some((format!("the client certificate {path}"), reason))
         });
         join_all(peers)
             .await
@@ -673,7 +673,7 @@ pub async fn peer_objection(dialer: &Dialer, urls: &[String]) -> Option<Option<S
         .await
         .ok()?
     {
-        Ok(summary) => Some(summary.objection),
+        Ok(summary) => Some(summary.objection.map(|objection| objection.text)),
         // rustls cannot finish a handshake with some certificates, even if it does not verify them.
         Err(error) => tls::rejection(&error).map(Some),
     }

@@ -5,12 +5,11 @@
 use std::time::Duration;
 
 use kv_api::error::ApiError::*;
-use kv_api::error::{ApiError, Unlisted};
 use kv_api::etcdserverpb::{
     AuthRoleGetRequest, AuthUserGetRequest, AuthUserListRequest, StatusResponse,
 };
-use kv_client::{Client, Config};
-use kv_cmdline::{Diagnostics, Failure, advice};
+use kv_client::{Cause, Client, Config};
+use kv_cmdline::{Diagnostics, Failure};
 
 use super::cluster::{Cluster, has_full_disk, own_certificate};
 use crate::size;
@@ -23,14 +22,15 @@ const MAX_LISTED_LEASES: usize = 5;
 
 /// Adds diagnostics from the cluster to a failure. Returns it unchanged if the query fails or times out.
 pub async fn explain(failure: Failure, config: Config) -> Failure {
-    if failure.is_usage {
+    let Some(cause) = failure.cause else {
         return failure;
-    }
-    let message = failure.message.clone().unwrap_or_default();
-    if advice::on_tls(&message).is_some_and(|row| row.cause.is_remote())
+    };
+    if matches!(cause, Cause::Tls(cause) if cause.is_remote())
         && let Some((path, certificate)) = own_certificate(&config)
     {
-        return failure.with_diagnostics(Diagnostics::new(format!("{path}: {certificate}")));
+        let diagnostics = Diagnostics::new(format!("{path}: {certificate}"));
+        let cause = certificate.objection.and_then(|objection| objection.cause);
+        return failure.with_diagnostics(diagnostics.with_cause(cause.map(Cause::Tls)));
     }
     if !failure.diagnostics.text.is_empty() {
         return failure;
@@ -42,35 +42,30 @@ pub async fn explain(failure: Failure, config: Config) -> Failure {
         refused_limit: Some(TIMEOUT / 10),
         ..config
     };
-    match tokio::time::timeout(timeout * 3, ask(&message, &config)).await {
+    match tokio::time::timeout(timeout * 3, ask(cause, &config)).await {
         Ok(Some(diagnostics)) => failure.with_diagnostics(diagnostics),
         _ => failure,
     }
 }
 
-/// Asks the cluster for what can explain the server's error in `message`.
+/// Asks the cluster for what can explain an error with this cause.
 ///
 /// Overload and corruption need more than a short query. Their advice names `kv top` and `kv doctor`.
-async fn ask(message: &str, config: &Config) -> Option<Diagnostics> {
-    let is = |errors: &[ApiError]| errors.iter().any(|error| message.contains(error.text()));
-    let is_late = is(&[Timeout]) || message.contains(Unlisted::ContextDeadline.text());
-    let is_down = is(&[NoLeader, MemberNotEnoughStarted, Unhealthy, LearnerNotReady]);
+async fn ask(cause: Cause, config: &Config) -> Option<Diagnostics> {
+    use Cause::{Api, Deadline};
     let client = Client::connect(config.clone());
-    if is_late || is_down || is(&[PeerURLExist, MemberNotFound, NotSupportedForLearner]) {
-        let cluster = Cluster::fetch_status(config).await;
-        Some(Diagnostics::new(members(&cluster)))
-    } else if is(&[NoSpace]) {
-        Some(space(&Cluster::fetch_status(config).await))
-    } else if is(&[LeaseNotFound]) {
-        leases(&client.await.ok()?).await.ok()
-    } else if is(&[Compacted, FutureRev]) {
-        Some(revisions(config).await)
-    } else if is(&[PermissionDenied]) {
-        permissions(&client.await.ok()?, config).await.ok()
-    } else if is(&[RootUserNotExist, RootRoleNotExist]) {
-        users(&client.await.ok()?).await.ok()
-    } else {
-        None
+    match cause {
+        Deadline
+        | Api(Timeout | NoLeader | MemberNotEnoughStarted | Unhealthy | LearnerNotReady)
+        | Api(PeerURLExist | MemberNotFound | NotSupportedForLearner) => {
+            Some(members(&Cluster::fetch_status(config).await))
+        }
+        Api(NoSpace) => Some(space(&Cluster::fetch_status(config).await)),
+        Api(LeaseNotFound) => leases(&client.await.ok()?).await.ok(),
+        Api(Compacted | FutureRev) => Some(revisions(config).await),
+        Api(PermissionDenied) => permissions(&client.await.ok()?, config).await.ok(),
+        Api(RootUserNotExist | RootRoleNotExist) => users(&client.await.ok()?).await.ok(),
+        _ => None,
     }
 }
 
@@ -133,7 +128,7 @@ async fn users(client: &Client) -> kv_client::Result<Diagnostics> {
 }
 
 /// Reports which members respond, and their roles.
-fn members(cluster: &Cluster) -> String {
+fn members(cluster: &Cluster) -> Diagnostics {
     let alive = cluster.alive().map(|(node, status)| {
         let id = node.id().unwrap_or_default();
         let role = match status.leader {
@@ -160,8 +155,9 @@ fn members(cluster: &Cluster) -> String {
     // If no server returned the member list, report the endpoints that do not respond instead of the members.
     let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
     let silent = silent.filter(|_| cluster.members.is_empty());
+    let cause = silent.clone().find_map(|node| node.cause);
     let silent = silent.map(|node| format!("{} does not respond: {}", node.endpoint, node.problem));
-    Vec::from_iter(alive.chain(absent).chain(silent)).join("\n")
+    Diagnostics::new(Vec::from_iter(alive.chain(absent).chain(silent)).join("\n")).with_cause(cause)
 }
 
 /// Reports the roles and permissions of the current user.

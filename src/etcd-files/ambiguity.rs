@@ -13,8 +13,8 @@ use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::{AlarmType, PutRequest, TxnRequest};
 use kv_api::kvpb::Proposal;
-use kv_base::Fault;
 use kv_base::tables::Result;
+use kv_base::{Fault, reason};
 use kv_state::auth::{Access, EVERY_REVISION, Who};
 use kv_state::lease::LeaseId;
 use kv_state::machine::command::Class;
@@ -58,7 +58,7 @@ pub fn check(directory: &EtcdDirectory, is_running: bool) -> Result<()> {
             None => is_early.then_some(EARLY_MEMBERS),
         };
         doubt.map_or(Ok(()), |reason| {
-            Err(Fault::CannotImport(format!(
+            Err(Fault::CannotImport(reason!(
                 "cannot replay entry {} of etcd's log: {reason}. Start etcd on all members, write any key, and stop the \
                  clients before etcd. If a majority already runs kv, start this member with empty directories and \
                  --initial-cluster-state=existing instead",

@@ -16,8 +16,8 @@ use kv_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use kv_api::kvpb::{AuthRecord, LeaseRecord, Origin, UserRecord};
 use kv_api::mvccpb::KeyValue;
 use kv_api::release::CLUSTER_VERSION;
-use kv_base::Fault;
 use kv_base::tables::{Batch, Budget, Memory, Pair, Result, Table, View};
+use kv_base::{Fault, reason};
 use kv_state::cluster::Cluster;
 use kv_state::lease::Lessor;
 use kv_state::machine::snapshot::Status;
@@ -87,7 +87,7 @@ pub fn lock(path: &Path) -> Result<File> {
     let file = File::open(path).map_err(|error| Fault::io("open", path, error))?;
     match file.try_lock_shared() {
         Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(Fault::InUse(format!(
+        Err(TryLockError::WouldBlock) => Err(Fault::InUse(reason!(
             "{} is locked by a running etcd; stop etcd first",
             path.display()
         ))),

@@ -9,8 +9,8 @@ use base64::prelude::BASE64_STANDARD;
 use kv_api::etcdserverpb::AlarmType;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::kvpb::{LogEntry, Origin, RequestHeader};
-use kv_base::Fault;
 use kv_base::tables::Result;
+use kv_base::{Fault, reason};
 use kv_state::machine::{Command, command};
 use kv_storage::wal::Position;
 
@@ -150,13 +150,13 @@ impl EtcdDirectory {
             self.database.raise(request);
         }
         if self.members.removed.contains(&own) {
-            return Err(Fault::CannotImport(format!(
+            return Err(Fault::CannotImport(reason!(
                 "member {own:x} was removed from its etcd cluster, so its data is outdated; use the data of another \
                  member"
             )));
         }
         if self.log.last_index == 0 {
-            return Err(Fault::CannotImport(format!(
+            return Err(Fault::CannotImport(reason!(
                 "member {own:x} has not received any data from its etcd cluster yet; start it with empty directories \
                  and --initial-cluster-state=existing"
             )));
@@ -225,7 +225,7 @@ impl EtcdDirectory {
         if hashed.is_empty() && !plain.is_empty() {
             let hash = bcrypt::hash_with_result(plain, self.rules.bcrypt_cost);
             let hash = hash
-                .map_err(|error| Fault::CannotImport(format!("cannot hash a password: {error}")))?;
+                .map_err(|error| Fault::CannotImport(reason!("cannot hash a password: {error}")))?;
             *hashed = BASE64_STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA));
         }
         Ok(())

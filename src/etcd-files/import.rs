@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use kv_base::tables::{Batch, Result};
-use kv_base::{Fault, disk_space};
+use kv_base::{Fault, Reason, disk_space, reason};
 use kv_raft::Identity;
 use kv_runtime::telemetry;
 use kv_state::machine::{Context, founding};
@@ -72,17 +72,18 @@ fn rename_log(dirs: &Dirs) -> Result<()> {
 /// Adds advice to the error of an import.
 fn explain(dirs: &Dirs, fault: Fault) -> Fault {
     let reason = match fault {
-        Fault::Damaged { place, reason } => format!(
+        Fault::Damaged { place, reason } => reason!(
             "damage in {place}: {reason}. If the other members are healthy, start this one with empty \
                  directories and --initial-cluster-state=existing once they run kv; otherwise restore a snapshot"
         ),
-        _ if fault.is_full() => format!("{fault}. Free some disk space, and start again"),
-        _ => fault.to_string(),
+        _ if fault.is_full() => {
+            Reason::from(fault).map(|text| text + ". Free some disk space, and start again")
+        }
+        _ => fault.into(),
     };
-    Fault::CannotImport(format!(
-        "cannot import etcd's data directory {}: {reason}. etcd's files were not changed",
-        dirs.data.display()
-    ))
+    let dir = dirs.data.display();
+    let reason = reason.context(format!("cannot import etcd's data directory {dir}"));
+    Fault::CannotImport(reason.map(|text| text + ". etcd's files were not changed"))
 }
 
 fn import(dirs: &Dirs, options: &Options) -> Result<()> {
@@ -96,7 +97,7 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
     let start = Instant::now();
     let directory = EtcdDirectory::read(&dirs.data, &dirs.etcd_wal(), options.rules)?;
     if directory.has_v2_keys && options.needs_v2 {
-        return Err(Fault::CannotImport(format!(
+        return Err(Fault::CannotImport(reason!(
             "{V2_WARNING}. Copy them from etcd with a v2 client, start kv once without --enable-v2, and write them again"
         )));
     }
@@ -215,7 +216,7 @@ pub fn check_space(dirs: &Dirs, needed: u64) -> Result<Option<u64>> {
     if needed <= free {
         Ok(Some(free))
     } else {
-        Err(Fault::NoResource(format!(
+        Err(Fault::NoResource(reason!(
             "it needs {} of free disk space, but only {} are free; delete other files or enlarge the disk",
             human_size(needed),
             human_size(free)

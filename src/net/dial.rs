@@ -14,6 +14,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use kv_base::Reason;
 use kv_runtime::task;
 
 use super::stream::Stream;
@@ -72,7 +73,7 @@ impl Dialer {
     }
 
     /// Creates a dialer from a user's TLS flags. Also returns whether they imply TLS for addresses without a scheme.
-    pub fn of_user(options: Options) -> Result<(Dialer, bool), String> {
+    pub fn of_user(options: Options) -> Result<(Dialer, bool), Reason> {
         if options.cluster_key.is_some() && !options.cert.is_empty() {
             return Err(
                 "--cluster-key-file replaces --cert; remove one of them, also from the environment"
@@ -89,7 +90,7 @@ impl Dialer {
     }
 
     /// Reads the TLS files, and fails if they are invalid.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), Reason> {
         self.tls.check()
     }
 

@@ -9,8 +9,10 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::{fmt, io};
 
-use kv_base::os_text;
+use kv_base::{LocalCause, Reason, os_text, reason};
 use kv_text::go;
+
+const UNKNOWN_SCHEME: &str = "URL scheme must be http, https, unix, or unixs";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scheme {
@@ -140,18 +142,18 @@ pub struct Url {
 
 impl Url {
     /// Parses a comma-separated list of URLs. Trims each item, then sorts the list and removes duplicates.
-    pub fn parse_list(text: &str) -> Result<Vec<Url>, String> {
+    pub fn parse_list(text: &str) -> Result<Vec<Url>, Reason> {
         let mut urls = text
             .split(',')
             .map(|item| Url::parse(item.trim()))
-            .collect::<Result<Vec<Url>, String>>()?;
+            .collect::<Result<Vec<Url>, Reason>>()?;
         urls.sort();
         urls.dedup();
         Ok(urls)
     }
 
     /// Parses `name=url[,name=url…]`. A member with several URLs repeats its name.
-    pub fn parse_members(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
+    pub fn parse_members(text: &str) -> Result<BTreeMap<String, Vec<Url>>, Reason> {
         let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
         for item in text
             .split(',')
@@ -160,7 +162,7 @@ impl Url {
         {
             let (name, url) = item.split_once('=').unwrap_or((item, ""));
             if url.is_empty() {
-                return Err(format!("empty URL given for {name:?}"));
+                return Err(reason!("empty URL given for {name:?}"));
             }
             members
                 .entry(name.to_string())
@@ -173,8 +175,8 @@ impl Url {
         Ok(members)
     }
 
-    pub fn parse(text: &str) -> Result<Url, String> {
-        let unknown = || format!("URL scheme must be http, https, unix, or unixs: {text}");
+    pub fn parse(text: &str) -> Result<Url, Reason> {
+        let unknown = || Reason::new(LocalCause::UrlScheme, format!("{UNKNOWN_SCHEME}: {text}"));
         check_as_go_does(text)?;
         let (name, rest) = text.split_once(':').ok_or_else(unknown)?;
         let scheme = Scheme::of(name).ok_or_else(unknown)?;
@@ -192,12 +194,12 @@ impl Url {
         };
         if !scheme.is_unix() {
             if split_host_port(host).is_none() {
-                return Err(format!(
+                return Err(reason!(
                     "URL address does not have the form \"host:port\": {text}"
                 ));
             }
             if !path.is_empty() {
-                return Err(format!("URL must not contain a path: {text}"));
+                return Err(reason!("URL must not contain a path: {text}"));
             }
         }
         Ok(url)
@@ -272,8 +274,9 @@ fn split_host_port(address: &str) -> Option<(&str, &str)> {
 }
 
 /// Rejects what Go's URL parser rejects, for the cases that users run into.
-fn check_as_go_does(text: &str) -> Result<(), String> {
-    let refuse = |reason: &str| Err(format!("parse {}: {reason}", go::quote(text.as_bytes())));
+fn check_as_go_does(text: &str) -> Result<(), Reason> {
+    let describe = |reason: &str| format!("parse {}: {reason}", go::quote(text.as_bytes()));
+    let refuse = |reason: &str| Err(describe(reason).into());
     if text.chars().any(|c| c.is_ascii_control()) {
         return refuse("net/url: invalid control character in URL");
     }
@@ -288,7 +291,8 @@ fn check_as_go_does(text: &str) -> Result<(), String> {
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
     if !valid && !scheme.contains('/') {
-        return refuse("first path segment in URL cannot contain colon");
+        let text = describe("first path segment in URL cannot contain colon");
+        return Err(Reason::new(LocalCause::UrlScheme, text));
     }
     let authority = rest.strip_prefix("//").unwrap_or("");
     let authority = authority.split(['/', '?', '#']).next().unwrap_or("");
@@ -342,7 +346,8 @@ mod tests {
             ),
         ];
         for (text, message) in cases {
-            assert_eq!(Url::parse_list(text), Err(message.to_string()), "{text}");
+            let parsed = Url::parse_list(text).map_err(|reason| reason.text);
+            assert_eq!(parsed, Err(message.to_string()), "{text}");
         }
     }
 

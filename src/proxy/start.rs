@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_base::Reason;
 use kv_client::{Client, Config, Keepalive};
 use kv_cmdline::{Failure, Voice};
 use kv_net::dns::SrvRecord;
@@ -34,10 +35,9 @@ const FORWARDED_SHARE: usize = 4;
 /// How long shutdown waits for calls in progress.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) fn gateway(gateway: Gateway) -> ExitCode {
+pub(crate) fn gateway(mut gateway: Gateway) -> ExitCode {
     kv_net::raise_file_limit();
     let run = async {
-        let mut gateway = gateway;
         let records = discover(&gateway.discovery, &mut gateway.endpoints).await?;
         gateway::run(gateway, records).await
     };
@@ -52,10 +52,19 @@ pub(crate) fn gateway(gateway: Gateway) -> ExitCode {
 }
 
 pub(crate) fn proxy(start: Start) -> ExitCode {
-    kv_net::raise_file_limit();
-    if let Err(reason) = check(&start) {
-        return refuse(&reason);
+    let ended = run_to_end(start);
+    telemetry::flush();
+    match ended {
+        Ok(ending) => return ending.end_process(),
+        Err(reason) if telemetry::is_plain() => kv_cmdline::print_error(Voice::Own, &reason),
+        Err(reason) => kv_cmdline::remark(reason),
     }
+    ExitCode::FAILURE
+}
+
+fn run_to_end(start: Start) -> Result<ShutdownCause, Failure> {
+    kv_net::raise_file_limit();
+    check(&start)?;
     if start.debug {
         let options = telemetry::Options {
             level: telemetry::Level::Debug,
@@ -63,16 +72,9 @@ pub(crate) fn proxy(start: Start) -> ExitCode {
             outputs: vec!["stderr".into()],
             rotation: None,
         };
-        if let Err(error) = telemetry::configure(options) {
-            return refuse(&error.to_string());
-        }
+        telemetry::configure(options)?;
     }
-    let ended = runtime().and_then(|runtime| task::run(&runtime, run(start)));
-    telemetry::flush();
-    match ended {
-        Ok(ending) => ending.end_process(),
-        Err(reason) => refuse(&reason),
-    }
+    task::run(&runtime()?, run(start))
 }
 
 /// At a terminal, prints where the proxy listens and where it forwards to.
@@ -83,15 +85,6 @@ pub(crate) fn greet(address: &str, endpoints: &[String]) {
             endpoints.join(", ")
         ));
     }
-}
-
-fn refuse(reason: &str) -> ExitCode {
-    if telemetry::is_plain() {
-        kv_cmdline::print_error(Voice::Own, &Failure::error(reason));
-    } else {
-        kv_cmdline::remark(reason);
-    }
-    ExitCode::FAILURE
 }
 
 /// Builds a single-threaded runtime: handling a call costs little more than waking another thread would.
@@ -138,11 +131,11 @@ async fn discover(
 }
 
 /// Runs the proxy until it receives a signal.
-async fn run(mut start: Start) -> Result<ShutdownCause, String> {
+async fn run(mut start: Start) -> Result<ShutdownCause, Failure> {
     discover(&start.discovery, &mut start.endpoints).await?;
     kv_overload::set_limit(Some(start.memory_limit).filter(|bytes| *bytes > 0));
     let _memory = task::spawn("memory", kv_overload::enforce(|_| 0, || 0));
-    let mut signals = Signals::new().map_err(|error| error.to_string())?;
+    let mut signals = Signals::new()?;
     let tls = acceptor(&start)?;
     let scheme = if tls.is_some() { "https" } else { "http" };
     let bound = bind(&format!("{scheme}://{}", start.listen_addr))?;
@@ -151,8 +144,7 @@ async fn run(mut start: Start) -> Result<ShutdownCause, String> {
         "listening for gRPC proxy client requests"
     );
     let config = upstream(&start)?;
-    let client = Client::connect(config).await;
-    let client = client.map_err(|error| error.to_string())?;
+    let client = Client::connect(config).await?;
     let stop = CancellationToken::new();
     let front = Arc::new(front(&start, client, stop.clone())?);
     let settings = Settings {
@@ -189,7 +181,7 @@ async fn run(mut start: Start) -> Result<ShutdownCause, String> {
         ending = signals.next() => ending,
         () = keep_in_sync(&front, start.endpoints_auto_sync_interval) => return Err("internal error: the task that updates the endpoints has ended".into()),
         () = front.registry.run() => return Err("internal error: the task that registers the proxy has ended".into()),
-        Some(ended) = listeners.join_next() => return Err(format!("a listener failed: {ended:?}")),
+        Some(ended) = listeners.join_next() => return Err(format!("a listener failed: {ended:?}").into()),
     };
     info!(signal = ending.name(), "received signal; shutting down");
     front.registry.leave().await;
@@ -218,12 +210,11 @@ async fn keep_in_sync(front: &Front, interval: Duration) {
     }
 }
 
-fn bind(url: &str) -> Result<Bound, String> {
-    let url = Url::parse(url)?;
-    Bound::bind(&url, false).map_err(|error| error.to_string())
+fn bind(url: &str) -> Result<Bound, Reason> {
+    Ok(Bound::bind(&Url::parse(url)?, false)?)
 }
 
-fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front, String> {
+fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front, Failure> {
     let namespaced_client = if start.namespace.is_empty() {
         None
     } else {
@@ -233,9 +224,7 @@ fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front
     let max_receive = usize::try_from(start.max_recv_bytes).unwrap_or(usize::MAX);
     // Large responses use separate connections to the cluster, so that they do not block small calls while they are
     // unread.
-    let bulk_client = client
-        .with_new_connections()
-        .map_err(|error| error.to_string())?;
+    let bulk_client = client.with_new_connections()?;
     let hub = Hub::new(keys.clone());
     let itself = if start.advertise_client_url.is_empty() {
         None
@@ -276,11 +265,8 @@ fn itself(start: &Start) -> Config {
     let mut config = Config::new([start.advertise_client_url.clone()]);
     config.tls = start.auto_tls || !start.cert_file.is_empty();
     config.dialer = Dialer::new(tls::Options {
-        cert: start.cert_file.clone(),
-        key: start.key_file.clone(),
-        trusted_ca: start.trusted_ca_file.clone(),
         skip_verify: start.trusted_ca_file.is_empty(),
-        ..tls::Options::default()
+        ..tls::Options::from_files(&start.cert_file, &start.key_file, &start.trusted_ca_file)
     });
     config
 }
@@ -290,14 +276,11 @@ fn size_limit(bytes: Option<i64>) -> Option<usize> {
 }
 
 /// Builds the configuration for connecting to the cluster.
-fn upstream(start: &Start) -> Result<Config, String> {
+fn upstream(start: &Start) -> Result<Config, Reason> {
     let options = tls::Options {
-        cert: start.cert.clone(),
-        key: start.key.clone(),
-        trusted_ca: start.cacert.clone(),
         skip_verify: start.insecure_skip_tls_verify,
         forbid_common_name: true,
-        ..tls::Options::default()
+        ..tls::Options::from_files(&start.cert, &start.key, &start.cacert)
     };
     let mut config = Config::new(start.endpoints.iter().map(String::as_str));
     (config.dialer, config.tls) = Dialer::of_user(options)?;
@@ -316,7 +299,7 @@ fn upstream(start: &Start) -> Result<Config, String> {
 }
 
 /// Builds the TLS acceptor for client connections, or `None` if TLS is off.
-fn acceptor(start: &Start) -> Result<Option<Arc<tls::Acceptor>>, String> {
+fn acceptor(start: &Start) -> Result<Option<Arc<tls::Acceptor>>, Reason> {
     // Validate the flags for TLS versions and cipher suites even without TLS, so that an invalid value is reported
     // before a certificate is configured.
     let settings = tls::Settings::new(
@@ -325,13 +308,10 @@ fn acceptor(start: &Start) -> Result<Option<Arc<tls::Acceptor>>, String> {
         &start.listen_cipher_suites,
     )?;
     let mut options = tls::Options {
-        cert: start.cert_file.clone(),
-        key: start.key_file.clone(),
-        trusted_ca: start.trusted_ca_file.clone(),
         client_cert_auth: !start.trusted_ca_file.is_empty(),
         crl: start.client_crl_file.clone(),
         settings,
-        ..tls::Options::default()
+        ..tls::Options::from_files(&start.cert_file, &start.key_file, &start.trusted_ca_file)
     };
     if options.is_empty() && !start.auto_tls {
         return Ok(None);
@@ -361,6 +341,7 @@ mod tests {
             panic!("no proxy");
         };
         let refusal = r#"unexpected TLS version "TLS1.1" (must be one of: TLS1.2, TLS1.3)"#;
-        assert_eq!(acceptor(&start).err().as_deref(), Some(refusal));
+        let accepted = acceptor(&start).map_err(|reason| reason.text);
+        assert_eq!(accepted.err().as_deref(), Some(refusal));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kv_base::Fault;
+use kv_base::{Fault, reason};
 use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 
 /// The heartbeat interval and the election timeout.
@@ -66,7 +66,7 @@ pub(crate) fn config(timing: &Timing) -> Result<Config, Fault> {
         ..Config::default()
     };
     let refuse = |error: openraft::ConfigError| {
-        Fault::Misconfigured(format!(
+        Fault::Misconfigured(reason!(
             "invalid --heartbeat-interval={heartbeat} with --election-timeout={election}: {error}; use an election \
              timeout of at least five times the heartbeat interval"
         ))

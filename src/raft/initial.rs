@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_base::Fault;
+use kv_base::{Fault, LocalCause, Reason, reason};
 use kv_net::Url;
 use kv_state::cluster;
 
@@ -24,7 +24,7 @@ pub enum InitialState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialCluster {
     text: String,
-    members: Result<BTreeMap<String, Vec<Url>>, String>,
+    members: Result<BTreeMap<String, Vec<Url>>, Reason>,
 }
 
 impl InitialCluster {
@@ -42,42 +42,42 @@ impl InitialCluster {
     }
 
     /// Returns the peer URLs by member name, or etcd's message for an invalid value.
-    pub fn members(&self) -> Result<&BTreeMap<String, Vec<Url>>, String> {
-        self.members.as_ref().map_err(String::clone)
+    pub fn members(&self) -> Result<&BTreeMap<String, Vec<Url>>, Reason> {
+        self.members.as_ref().map_err(Reason::clone)
     }
 
     /// Fails unless the member `name` is listed, and no URL is listed twice. Returns the peer URLs by member name.
-    pub fn check(&self, name: &str) -> Result<&BTreeMap<String, Vec<Url>>, String> {
+    pub fn check(&self, name: &str) -> Result<&BTreeMap<String, Vec<Url>>, Reason> {
         let members = self.members()?;
         if !members.contains_key(name) {
-            return Err(format!(
-                "couldn't find local name {name:?} in the initial cluster configuration"
-            ));
+            let text =
+                format!("couldn't find local name {name:?} in the initial cluster configuration");
+            return Err(Reason::new(LocalCause::NameNotListed, text));
         }
         let mut seen = BTreeSet::new();
         if !members.values().flatten().all(|url| seen.insert(url)) {
             let members = canonical(members);
-            return Err(format!("initial cluster {members} has duplicate url"));
+            return Err(reason!("initial cluster {members} has duplicate url"));
         }
         Ok(members)
     }
 
     /// Fails unless the URLs of the member `name` are exactly those of `--initial-advertise-peer-urls`.
-    pub fn check_advertised(&self, name: &str, advertised: &[Url]) -> Result<(), String> {
+    pub fn check_advertised(&self, name: &str, advertised: &[Url]) -> Result<(), Reason> {
         let listed = &self.check(name)?[name];
         let of_member = |urls| canonical(&BTreeMap::from([(name.to_string(), urls)]));
         let (mut missing, mut extra) = (listed.clone(), advertised.to_vec());
         missing.retain(|url| !advertised.contains(url));
         extra.retain(|url| !listed.contains(url));
         if !missing.is_empty() {
-            return Err(format!(
+            return Err(reason!(
                 "--initial-cluster has {} but missing from --initial-advertise-peer-urls={}",
                 of_member(missing),
                 texts(advertised).join(",")
             ));
         }
         if !extra.is_empty() {
-            return Err(format!(
+            return Err(reason!(
                 "--initial-advertise-peer-urls has {} but missing from --initial-cluster={}",
                 texts(&extra).join(","),
                 of_member(advertised.to_vec())
@@ -161,7 +161,7 @@ impl InitialFlags {
                 joins: false,
             };
             if by_id.insert(id, peer).is_some() || id == 0 {
-                return Err(Fault::Misconfigured(format!(
+                return Err(Fault::Misconfigured(reason!(
                     "member exists with identical ID {id:x}"
                 )));
             }
@@ -232,7 +232,7 @@ mod tests {
             ("a=http://h:1/path", "URL must not contain a path"),
         ];
         for (text, reason) in refused {
-            let error = InitialCluster::parse(text).members().expect_err(text);
+            let error = InitialCluster::parse(text).members().expect_err(text).text;
             assert!(error.contains(reason), "{text}: {error}");
         }
     }
@@ -273,7 +273,7 @@ mod tests {
         for (cluster, advertised, reason) in cases {
             let advertised = Url::parse_list(advertised).expect("URLs");
             let checked = InitialCluster::parse(cluster).check_advertised("a", &advertised);
-            let error = checked.expect_err(reason);
+            let error = checked.expect_err(reason).text;
             assert!(error.contains(reason), "{error}");
         }
         let existing = |identity| InitialFlags {

@@ -46,6 +46,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use kv_api::release::{ARCH, VERSION};
+use kv_base::{Reason, reason};
 use kv_cmdline::{Failure, Voice};
 use kv_net::rpc::body;
 use kv_runtime::threads::Threads;
@@ -74,7 +75,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     kv_net::raise_file_limit();
     report_panics();
     if let Some(word) = args.iter().find(|word| word.to_str().is_none()) {
-        return refuse(&format!("the argument {word:?} is not valid UTF-8"));
+        return refuse(reason!("the argument {word:?} is not valid UTF-8"));
     }
     let words = args.iter().skip(1).map(|word| word.to_string_lossy());
     let words: Vec<String> = words.map(|word| word.into_owned()).collect();
@@ -110,13 +111,13 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         }
         Err(Refusal::Stray(message)) => {
             log_command_line();
-            return refuse(&message);
+            return refuse(message);
         }
     };
     match configure(voice, typed, environment, is_interactive) {
         Ok(configured) => run(voice, configured),
-        Err(ConfigError::DataDir(fault)) => fail(voice, &fault.to_string()),
-        Err(ConfigError::Flags(reason)) => refuse(&reason),
+        Err(ConfigError::DataDir(fault)) => fail(voice, fault.into()),
+        Err(ConfigError::Flags(reason)) => refuse(reason),
         Err(ConfigError::Level(reason)) => {
             kv_cmdline::eprint(&format!("panic: {reason}\n"));
             ExitCode::from(MISUSED)
@@ -152,17 +153,12 @@ fn version_text() -> String {
     )
 }
 
-fn refuse(reason: &str) -> ExitCode {
+fn refuse(reason: Reason) -> ExitCode {
     if telemetry::is_plain() {
-        return print_error(reason);
+        return kv_cmdline::end(Voice::Own, Err(reason.into()));
     }
-    warn!(target: telemetry::REASON, { error = reason }, "failed to verify flags");
+    warn!(target: telemetry::REASON, { error = reason.text }, "failed to verify flags");
     ExitCode::from(REFUSED)
-}
-
-/// Prints the reason for a failure at a terminal, and returns the exit code.
-fn print_error(reason: &str) -> ExitCode {
-    kv_cmdline::end(Voice::Own, Err(Failure::error(reason)))
 }
 
 /// Runs a configured server. This thread becomes its main thread: see `runtime/threads.rs`.
@@ -174,7 +170,7 @@ fn run(voice: Voice, configured: Configured) -> ExitCode {
     });
     let (runtime, threads) = match started {
         Ok(started) => started,
-        Err(error) => return fail(voice, &format!("cannot start the threads: {error}")),
+        Err(error) => return fail(voice, reason!("cannot start the threads: {error}")),
     };
     let ended = task::run(&runtime, startup::run(configured, threads));
     // Wait at most one second for storage calls that are still running: no request needs their results.
@@ -182,19 +178,19 @@ fn run(voice: Voice, configured: Configured) -> ExitCode {
     telemetry::flush();
     match ended {
         Ok(ending) => ending.end_process(),
-        Err(fault) => fail(voice, &fault.to_string()),
+        Err(fault) => fail(voice, fault.into()),
     }
 }
 
-fn fail(voice: Voice, reason: &str) -> ExitCode {
+fn fail(voice: Voice, reason: Reason) -> ExitCode {
     if telemetry::is_plain() {
-        return print_error(reason);
+        return kv_cmdline::end(Voice::Own, Err(reason.into()));
     }
     let message = match voice {
         // etcd logs "discovery failed" for a failed start, even if discovery was not used.
         Voice::Etcd => "discovery failed",
         Voice::Own => "cannot start",
     };
-    error!(target: telemetry::FATAL, { error = reason }, "{message}");
+    error!(target: telemetry::FATAL, { error = reason.text }, "{message}");
     ExitCode::from(REFUSED)
 }

@@ -8,6 +8,7 @@ use futures_util::future::select_ok;
 use http::StatusCode;
 use kv_api::etcdserverpb::Member;
 use kv_api::release::CLUSTER_VERSION;
+use kv_base::{LocalCause, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Dialer, Page, Url, tls};
 use kv_raft::Identity;
@@ -81,10 +82,10 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
     let (Some(list), Some(incarnation @ 1..)) = (read_members(&page), incarnation) else {
         return match page.status {
             StatusCode::SERVICE_UNAVAILABLE => Reply::NoCluster(format!("{url} has no data")),
-            StatusCode::BAD_REQUEST if !url.is_secure() => Reply::Refused(format!(
+            StatusCode::BAD_REQUEST if !url.is_secure() => Reply::Refused(reason!(
                 "{url} requires TLS; give this member the --cluster-key-file of the others, or peer certificates"
             )),
-            status => Reply::Later(format!(
+            status => Reply::Later(reason!(
                 "{url} sent no member list ({status}): the member is still starting, or this is not the peer port of kv"
             )),
         };
@@ -108,13 +109,13 @@ fn failure(url: &Url, error: &io::Error) -> Reply {
         tls::refusal(error),
         url.target().address.dial_failure(error),
     ) {
-        (Some(reason), _) => Reply::Refused(format!("{url}: {reason}")),
+        (Some(reason), _) => Reply::Refused(reason!("{url}: {reason}")),
         (None, Some(reason)) => Reply::NoCluster(reason),
         _ if error.kind() == io::ErrorKind::HostUnreachable => {
             Reply::NoCluster(format!("{url}: {error}"))
         }
         // A process has accepted the connection.
-        _ => Reply::Later(format!("{url}: {error}")),
+        _ => Reply::Later(reason!("{url}: {error}")),
     }
 }
 
@@ -123,7 +124,7 @@ pub(crate) async fn find_at(
     config: &Config,
     dialer: &Dialer,
     others: &[Url],
-) -> Result<KnownMember, String> {
+) -> Result<KnownMember, Reason> {
     if others.is_empty() {
         return Err("the flags list no other member".into());
     }
@@ -141,7 +142,7 @@ async fn fetch_own(
     config: &Config,
     dialer: &Dialer,
     others: &[Url],
-) -> Result<(Option<u64>, MemberList), String> {
+) -> Result<(Option<u64>, MemberList), Reason> {
     let (list, urls) = (
         fetch_members(dialer, others).await?,
         config.advertise_peer.clone(),
@@ -199,7 +200,7 @@ pub(crate) async fn find_by_name(
     config: &Config,
     dialer: &Dialer,
     members: &Members,
-) -> Result<KnownMember, String> {
+) -> Result<KnownMember, Reason> {
     let others = others(config);
     let (own, list) = fetch_own(config, dialer, &others).await?;
     check_versions(dialer, &others).await?;
@@ -214,7 +215,7 @@ pub(crate) async fn find_by_name(
             "the cluster has {learners} learners, more than --max-learners={} allows; start this member with a higher limit",
             config.max_learners
         );
-        return Err(text);
+        return Err(text.into());
     }
     let (name, members) = (config.name.clone(), members.clone());
     let (own, list) = blocking(move || (find(&name, &members, &list.rows, resolve), list)).await;
@@ -237,7 +238,7 @@ fn read_members(page: &Page) -> Option<MemberList> {
     page.status.is_success().then_some(list)
 }
 
-async fn fetch_members(dialer: &Dialer, others: &[Url]) -> Result<MemberList, String> {
+async fn fetch_members(dialer: &Dialer, others: &[Url]) -> Result<MemberList, Reason> {
     let mut sorted = others.to_vec();
     sorted.sort();
     for url in sorted {
@@ -259,7 +260,8 @@ async fn fetch_members(dialer: &Dialer, others: &[Url]) -> Result<MemberList, St
             ),
         }
     }
-    Err("cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs".into())
+    let text = "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs";
+    Err(Reason::new(LocalCause::NoMemberList, text))
 }
 
 /// Fails if the cluster version is newer than this member's, or older than 3.0.
@@ -285,9 +287,10 @@ async fn check_versions(dialer: &Dialer, others: &[Url]) -> Result<(), String> {
 
 /// Matches each member of the cluster with an entry of `--initial-cluster` by its peer URLs. Returns the ID of the
 /// member called `name`.
-fn find(name: &str, members: &Members, rows: &[Row], resolve: Resolve) -> Result<u64, String> {
+fn find(name: &str, members: &Members, rows: &[Row], resolve: Resolve) -> Result<u64, Reason> {
     if members.len() != rows.len() {
-        return Err("error validating peerURLs: member count is unequal".into());
+        let text = "error validating peerURLs: member count is unequal";
+        return Err(Reason::new(LocalCause::MemberCount, text));
     }
     let local: BTreeMap<BTreeSet<String>, &str> = members
         .iter()
@@ -303,14 +306,16 @@ fn find(name: &str, members: &Members, rows: &[Row], resolve: Resolve) -> Result
             Some(found) if *found == name => own = Some(row.id),
             Some(_) => {}
             None => {
-                return Err(format!(
+                return Err(reason!(
                     "error validating peerURLs: PeerURLs: no match found for existing member ({:x}, {:?})",
-                    row.id, row.peer_urls
+                    row.id,
+                    row.peer_urls
                 ));
             }
         }
     }
-    own.ok_or_else(|| format!("couldn't find local name {name:?} in the running cluster"))
+    let text = format!("couldn't find local name {name:?} in the running cluster");
+    own.ok_or(Reason::new(LocalCause::NameNotListed, text))
 }
 
 #[cfg(test)]
@@ -344,7 +349,9 @@ mod tests {
         for (rows, expected) in cases {
             match (find("b", &members, &rows, resolve), expected) {
                 (Ok(id), Ok(expected)) => assert_eq!(id, expected),
-                (Err(text), Err(expected)) => assert!(text.contains(expected), "{text}"),
+                (Err(Reason { text, .. }), Err(expected)) => {
+                    assert!(text.contains(expected), "{text}")
+                }
                 (found, _) => panic!("{rows:?}: {found:?}"),
             }
         }

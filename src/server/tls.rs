@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use kv_base::{Reason, reason};
 use kv_metrics as metrics;
 use kv_net::tls::{Acceptor, Endpoint, Options, make_certificate};
 use kv_net::{Dialer, Settings, Url};
@@ -35,7 +36,7 @@ pub(crate) struct Tls {
 
 impl Tls {
     /// Reads all files once, so that a bad file fails at startup instead of at the first connection.
-    pub(crate) fn new(config: &Config) -> Result<Tls, String> {
+    pub(crate) fn new(config: &Config) -> Result<Tls, Reason> {
         let peer = Side::of_peers(config)?;
         let client = Side::of_clients(config)?;
         let metrics = config.listen_metrics.iter().any(Url::is_secure);
@@ -45,7 +46,7 @@ impl Tls {
                     .into(),
             );
         }
-        let accept = |side: &Side, endpoint, is_used: bool| -> Result<_, String> {
+        let accept = |side: &Side, endpoint, is_used: bool| -> Result<_, Reason> {
             let acceptor = is_used.then(|| Acceptor::new(&side.options, endpoint));
             Ok(acceptor.transpose()?.map(Arc::new))
         };
@@ -215,11 +216,11 @@ struct Side {
 }
 
 impl Side {
-    fn of_clients(config: &Config) -> Result<Side, String> {
+    fn of_clients(config: &Config) -> Result<Side, Reason> {
         let urls = [&config.listen_client[..], &config.listen_client_http].concat();
         let side = Side::new("client", &config.client_tls, &urls, config.auto_tls, config)?;
         if let Some(url) = side.lacks_certificate(&urls) {
-            return Err(format!(
+            return Err(reason!(
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
             ));
         }
@@ -241,11 +242,11 @@ impl Side {
         Ok(side)
     }
 
-    fn of_peers(config: &Config) -> Result<Side, String> {
+    fn of_peers(config: &Config) -> Result<Side, Reason> {
         let urls = &config.listen_peer;
         let side = Side::new("peer", &config.peer_tls, urls, config.peer_auto_tls, config)?;
         if let Some(url) = side.lacks_certificate(urls) {
-            return Err(format!(
+            return Err(reason!(
                 "TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url {url} with HTTPS scheme"
             ));
         }
@@ -274,7 +275,7 @@ impl Side {
         urls: &[Url],
         auto_tls: bool,
         config: &Config,
-    ) -> Result<Side, String> {
+    ) -> Result<Side, Reason> {
         let mut options = given.clone();
         options.settings = config.tls_policy.settings()?;
         let secure = urls.iter().filter(|url| url.is_secure());

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use kv_base::Fault;
 use kv_base::tables::Result;
+use kv_base::{Fault, LocalCause, Reason};
 use rustix::fs::FallocateFlags;
 
 use crate::catalog::{Catalog, Sled};
@@ -168,10 +168,8 @@ pub fn is_missing(fault: &Fault) -> bool {
 }
 
 pub(crate) fn in_use(dir: &Path) -> Fault {
-    Fault::InUse(format!(
-        "directory {} is in use by another process",
-        dir.display()
-    ))
+    let text = format!("directory {} is in use by another process", dir.display());
+    Fault::InUse(Reason::new(LocalCause::DirectoryInUse, text))
 }
 
 /// The operating system's file system.

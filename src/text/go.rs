@@ -1,22 +1,14 @@
 //! Go-compatible parsing and formatting: quoted strings, numbers, booleans, durations and CSV.
 
-use std::fmt;
 use std::time::Duration;
 
 /// Go's `strconv.ErrSyntax` and `strconv.ErrRange`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NumError {
+    #[error("invalid syntax")]
     Syntax,
+    #[error("value out of range")]
     Range,
-}
-
-impl fmt::Display for NumError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            NumError::Syntax => "invalid syntax",
-            NumError::Range => "value out of range",
-        })
-    }
 }
 
 /// Quotes bytes like Go's `%q`: printable characters are kept, and everything else is escaped.

@@ -8,8 +8,8 @@ use std::{fs, io};
 use bytes::{Buf, Bytes};
 use indicatif::ProgressBar;
 use kv_api::error::{Error, without_prefix};
-use kv_base::Fault;
 use kv_base::tables::{Batch, View};
+use kv_base::{Fault, Reason};
 use kv_cmdline::{Exit, Failure};
 use kv_state::machine::snapshot::{Export, ReadError, Status};
 use kv_state::machine::{Machine, snapshot};
@@ -26,13 +26,13 @@ use super::saved::{Saved, Sha};
 /// Interval between attempts to lock a directory that is in use.
 const RETRY: Duration = Duration::from_millis(100);
 
+const WITHOUT_DIGEST: &str = "snapshot missing hash but --skip-hash-check=false";
+
 /// Fails with Go's `stat` error if `path` does not exist.
 pub(crate) fn stat(path: &Path) -> Result<(), Failure> {
     check_not_moved(path)?;
-    fs::metadata(path).map(drop).map_err(|error| {
-        let why = kv_cmdline::reason(&error);
-        Failure::error(format!("stat {}: {why}", path.display()))
-    })
+    let failed = |error| Reason::os(&error).context(format!("stat {}", path.display()));
+    Ok(fs::metadata(path).map(drop).map_err(failed)?)
 }
 
 /// A database that is open for reading.
@@ -46,10 +46,7 @@ impl Database {
     /// Opens the database at `path`. Waits up to `timeout` for a running member to stop; zero means no limit.
     pub fn open(path: &Path, timeout: Duration) -> Result<Database, Failure> {
         check_not_moved(path)?;
-        let refused = |error: io::Error| {
-            let path = path.display().to_string();
-            Failure::error(kv_cmdline::unreadable(&path, &error))
-        };
+        let refused = |error| Reason::open(path.display(), &error);
         let real = path.canonicalize().map_err(refused)?;
         let dir = real.parent().filter(|_| real.ends_with("db"));
         if let Some(dir) = dir
@@ -72,9 +69,9 @@ impl Database {
         let saved = match self {
             Database::Saved(saved) => saved,
             Database::Etcd(file) => &file.saved,
-            Database::Member(_) => return Err(without_digest()),
+            Database::Member(_) => return Err(WITHOUT_DIGEST.into()),
         };
-        let expected = saved.digest().ok_or_else(without_digest)?;
+        let expected = saved.digest().ok_or(WITHOUT_DIGEST)?;
         let found = saved.compute_digest().map_err(unreadable)?;
         if found == expected {
             return Ok(());
@@ -142,18 +139,18 @@ impl Database {
         match self {
             Database::Saved(saved) => {
                 let (view, _) = saved.view().map_err(read_failure)?;
-                let store = Store::restore(&view, 0).map_err(Failure::error)?;
+                let store = Store::restore(&view, 0)?;
                 hash(&store, &view, revision)
             }
             Database::Member(member) => {
-                let machine = member.machine().map_err(Failure::error)?;
+                let machine = member.machine()?;
                 hash(&machine.store, &member.tables, revision)
             }
             Database::Etcd(file) => {
                 self.check_etcd_digest()?;
                 file.contents()?;
                 let view = file.database.view();
-                let store = Store::restore(&view, 0).map_err(Failure::error)?;
+                let store = Store::restore(&view, 0)?;
                 hash(&store, &view, revision)
             }
         }
@@ -164,16 +161,20 @@ fn hash(store: &Store, view: &dyn View, revision: i64) -> Result<HashKv, Failure
     store.hash_kv(view, revision).map_err(|error| match error {
         // No server is involved, so strip the `etcdserver: ` prefix.
         Error::Api(refusal) => Failure::error(without_prefix(refusal.text())),
-        other => Failure::error(other),
+        other => into_fault(other).into(),
     })
 }
 
-fn without_digest() -> Failure {
-    Failure::error("snapshot missing hash but --skip-hash-check=false")
+/// Converts an error of the state machine. A command has no client that could receive a refusal.
+pub(crate) fn into_fault(error: Error) -> Fault {
+    match error {
+        Error::Fault(fault) => fault,
+        refusal => Fault::Stopped(refusal.to_string()),
+    }
 }
 
 fn unreadable(error: io::Error) -> Failure {
-    Failure::error(format!("read snapshot: {}", kv_cmdline::reason(&error)))
+    Reason::os(&error).context("read snapshot").into()
 }
 
 /// Converts an error from reading a snapshot.
@@ -213,7 +214,7 @@ impl MemberTables {
             Tables::open_offline(snap)
         };
         Ok(MemberTables {
-            tables: open().map_err(Failure::error)?,
+            tables: open()?,
             _lock: lock,
         })
     }
@@ -288,7 +289,7 @@ impl Read for ExportReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.piece.is_empty() {
             let next = self.export.next(self.tables);
-            let next = next.map_err(|fault| io::Error::other(fault.to_string()))?;
+            let next = next.map_err(|error| io::Error::other(into_fault(error)))?;
             self.piece = next.unwrap_or_default();
         }
         let length = buffer.len().min(self.piece.len());

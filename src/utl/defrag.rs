@@ -23,15 +23,10 @@ pub(crate) struct Defrag {
 impl Defrag {
     pub(crate) fn run(self, globals: &Globals) -> Result<(), Failure> {
         let dir = &self.data_dir;
-        let failed = |reason: String| {
-            Failure::error(format!("Failed to defragment etcd data[{dir}] ({reason})"))
-        };
+        let failed = |why| format!("Failed to defragment etcd data[{dir}] ({why})");
         let start = Instant::now();
         let opened = MemberTables::of(dir, globals.timeout);
-        let member = opened.map_err(|failure| Failure {
-            exit: failure.exit,
-            ..failed(failure.message.unwrap_or_default())
-        })?;
+        let member = opened.map_err(|failure| failure.map(failed))?;
         let tables = &member.tables;
         let compact = || -> Result<(u64, u64), Fault> {
             let before = tables.size();
@@ -43,7 +38,7 @@ impl Defrag {
         let bar = progress::time(globals.voice, format!("defragmenting {dir}"));
         let compacted = compact();
         bar.finish_and_clear();
-        let (before, after) = compacted.map_err(|fault| failed(fault.to_string()))?;
+        let (before, after) = compacted.map_err(|fault| Failure::from(fault).map(failed))?;
         if progress::is_shown(globals.voice) {
             let sizes = [before, after].map(human_size);
             kv_cmdline::remark(format_args!(

@@ -59,7 +59,7 @@ impl Export {
             if self.to.is_empty() {
                 return Err(Failure::args("export needs a new directory: pass --to"));
             }
-            export::check_target(target).map_err(Failure::error)?;
+            export::check_target(target)?;
         }
         let wal_dir = Some(Path::new(&self.wal_dir)).filter(|_| !self.wal_dir.is_empty());
         let (data_dir, wal_dir) = dirs::own_dirs(Path::new(&self.data_dir), wal_dir);
@@ -88,7 +88,7 @@ impl Export {
         let bar = progress::time(globals.voice, format!("reading {}", self.data_dir));
         let loaded = member.load();
         bar.finish_and_clear();
-        let (machine, view, bytes) = loaded.map_err(Failure::error)?;
+        let (machine, view, bytes) = loaded?;
         if machine.cluster.members().len() > 1 && self.log_end.is_empty() {
             return Err(Failure::error(
                 "cannot export yet: another member may have a newer log; run --dry-run on each stopped member, choose \
@@ -110,7 +110,7 @@ impl Export {
         };
         let dirs = export.directories(cluster_id, target);
         bar.finish_and_clear();
-        kv_cmdline::show(&summary(&machine, &dirs.map_err(Failure::error)?));
+        kv_cmdline::show(&summary(&machine, &dirs.map_err(database::into_fault)?));
         Ok(())
     }
 }

@@ -96,15 +96,13 @@ impl Migrate {
     pub(crate) fn run(self, globals: &Globals) -> Result<(), Failure> {
         let target = Version::target(&self.target_version)?;
         let member = MemberTables::of(&self.data_dir, globals.timeout)?;
-        let cluster = Cluster::restore(&member.tables).map_err(Failure::error)?;
+        let cluster = Cluster::restore(&member.tables)?;
         let known = cluster.version().rsplit_once('.');
         let current = known.and_then(|(version, _)| Version::parse(version));
         let current = current.unwrap_or(target);
         match obstacle(current, target) {
             Some(reason) if !self.force => {
-                return Err(Failure::error(format!(
-                    "cannot create migration plan: {reason}"
-                )));
+                return Err(format!("cannot create migration plan: {reason}").into());
             }
             Some(reason) => info!(
                 error = reason,

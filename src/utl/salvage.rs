@@ -53,12 +53,7 @@ impl Salvage {
             kv_etcd_files::dirs::own_dirs(&self.data_dir, self.wal_dir.as_deref());
         let (member, wal, snap) = kv_raft::member_dirs(&data_dir, wal.as_deref());
         let real = |dir: &Path| dir.canonicalize().unwrap_or(dir.into());
-        let refused = |reason| {
-            Err(Failure::error(format!(
-                "cannot salvage {}: {reason}",
-                data_dir.display()
-            )))
-        };
+        let refused = |why| Err(format!("cannot salvage {}: {why}", data_dir.display()).into());
         if !snap.is_dir() || snap.join("db").is_file() {
             return refused("it has no data of kv; pass the member's data directory");
         } else if !wal.is_dir() {
@@ -72,7 +67,7 @@ impl Salvage {
         let bar = progress::time(globals.voice, format!("reading {}", data_dir.display()));
         let report = salvage(&snap, &wal, &self.file);
         bar.finish_and_clear();
-        kv_cmdline::write(report.map_err(Failure::error)?.as_bytes())
+        kv_cmdline::write(report?.as_bytes())
     }
 }
 

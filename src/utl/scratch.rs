@@ -4,8 +4,8 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use kv_base::Fault;
 use kv_base::tables::Result;
+use kv_base::{Fault, Reason};
 use kv_storage::disk::{DirLock, Disk, RealDisk};
 
 const PREFIX: &str = ".kv-scratch-";
@@ -47,10 +47,9 @@ impl Scratch {
             .mode(0o700)
             .create(&path)
             .map_err(|error| {
-                let (parent, reason) = (parent.display(), kv_cmdline::reason(&error));
-                Fault::WrongFiles(format!(
-                    "cannot create temporary files in {parent}: {reason}; choose another directory"
-                ))
+                let context = format!("cannot create temporary files in {}", parent.display());
+                let reason = Reason::os(&error).context(context);
+                Fault::NoResource(reason.map(|text| text + "; choose another directory"))
             })?;
         let lock = RealDisk.lock(&path)?;
         Ok(Scratch { path, _lock: lock })

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use kv_base::Reason;
 use kv_cmdline::{Failure, Format, Grid, parse, progress};
 use kv_ctl::{JsonStyle, Page, Render};
 use kv_net::Url;
@@ -178,7 +179,7 @@ impl Restore {
         }
         let restore = self.restore()?;
         let (data, wal) = (restore.data_dir.clone(), restore.wal_dir.clone());
-        let planned = restore.plan().map_err(Failure::error)?;
+        let planned = restore.plan()?;
         let path = Path::new(path);
         let log_step = |what: &str| {
             let wal = wal.clone().unwrap_or_else(|| data.join("member/wal"));
@@ -208,7 +209,7 @@ impl Restore {
             database.read(&bar, &mut |batch| keep(batch).map_err(ReadError::Fault))
         });
         bar.finish_and_clear();
-        made.map_err(Failure::error)?;
+        made.map_err(Reason::from)?;
         log_step("restored snapshot");
         if progress::is_shown(globals.voice) {
             let data = data.display();
@@ -221,7 +222,7 @@ impl Restore {
 
     fn restore(&self) -> Result<kv_raft::Restore, Failure> {
         let dir = |path: &str| (!path.is_empty()).then(|| PathBuf::from(path));
-        let urls = Url::parse_list(&self.initial_advertise_peer_urls).map_err(Failure::error)?;
+        let urls = Url::parse_list(&self.initial_advertise_peer_urls)?;
         Ok(kv_raft::Restore {
             data_dir: dir(&self.data_dir).unwrap_or_else(|| format!("{}.etcd", self.name).into()),
             wal_dir: dir(&self.wal_dir),

@@ -249,7 +249,9 @@ async fn nameless_dialer_never_presents_a_common_name() {
         forbid_common_name: true,
         ..files(dir.path(), "proxy", &authority, &authority)
     };
-    let refusal = Dialer::new(options.clone()).check();
+    let refusal = Dialer::new(options.clone())
+        .check()
+        .map_err(|reason| reason.text);
     let refusal = refusal.expect_err("a certificate with a name");
     assert_eq!(
         refusal,

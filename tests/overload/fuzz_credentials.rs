@@ -138,7 +138,7 @@ fn mutated_crls_and_ca_files_cause_no_panic() {
             replace(&server.crl, &pem("X509 CRL", &lists));
         }
         replace(&server.trusted_ca, &pem("CERTIFICATE", &authorities));
-        match Acceptor::new(&server, Endpoint::Client) {
+        match Acceptor::new(&server, Endpoint::Client).map_err(|reason| reason.text) {
             Ok(_) => read += 1,
             Err(reason) => {
                 assert!(!reason.is_empty());

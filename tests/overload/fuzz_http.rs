@@ -240,7 +240,7 @@ fn mutated_config_files_are_accepted_or_rejected_with_a_reason() {
         let settings = mutate(&mut random, example.as_bytes());
         std::fs::write(&path, &settings).expect("a file");
         let checked = config_file::load(&path).and_then(|typed| Config::check(&typed).map(|_| ()));
-        match checked {
+        match checked.map_err(|reason| reason.text) {
             Ok(()) => good += 1,
             Err(reason) => {
                 assert!(!reason.is_empty(), "{}", String::from_utf8_lossy(&settings));

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kv_api::etcdserverpb;
-use kv_base::Fault;
+use kv_base::{Fault, Reason};
 use kv_raft::admission::{self, Admission, KnownMember, Mode, Newcomer, PeerPort, Reply};
 use kv_raft::repair::Repair;
 use kv_raft::testing::cluster::TestMember;
@@ -410,7 +410,7 @@ impl Server {
     }
 
     /// Asks a random other member for what it knows about the member at this address.
-    fn look_up(&self) -> Result<KnownMember, String> {
+    fn look_up(&self) -> Result<KnownMember, Reason> {
         let asked = self.other()?;
         asked.query_local(|machine| {
             let is_own = |member: &&etcdserverpb::Member| {
@@ -524,7 +524,7 @@ impl PeerPort for Server {
         std::future::ready(vec![reply]).boxed()
     }
 
-    fn find(&self) -> BoxFuture<'_, Result<KnownMember, String>> {
+    fn find(&self) -> BoxFuture<'_, Result<KnownMember, Reason>> {
         std::future::ready(self.look_up()).boxed()
     }
 

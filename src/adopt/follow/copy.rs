@@ -9,9 +9,9 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 use kv_api::kvpb::{FollowRecord, FollowUsers};
 use kv_api::mvccpb::KeyValue;
-use kv_base::Fault;
+use kv_base::Reason;
 use kv_base::tables::{Batch, Memory, Table, Write};
-use kv_cmdline::{Voice, progress};
+use kv_cmdline::{Failure, Voice, progress};
 use kv_runtime::blocking::blocking;
 use kv_runtime::task;
 use kv_state::auth::Auth;
@@ -29,7 +29,7 @@ const QUEUED_BATCHES: usize = 2;
 pub(crate) struct Snapshot {
     path: PathBuf,
     /// Batches of records from the thread that reads the snapshot. `None` marks the end.
-    batches: mpsc::Receiver<std::result::Result<Option<Batch>, String>>,
+    batches: mpsc::Receiver<std::result::Result<Option<Batch>, Failure>>,
     /// Key records that arrived in the same batch as the end of the other tables, and were not returned yet.
     held: Vec<FollowRecord>,
     is_complete: bool,
@@ -40,18 +40,6 @@ pub(crate) struct Head {
     pub(crate) users: FollowUsers,
     /// The revision of the last compaction, or 0.
     pub(crate) compacted: i64,
-}
-
-/// Why the reading thread ended before the end of the file.
-#[derive(Debug, thiserror::Error)]
-enum Interrupted {
-    /// The [`Snapshot`] was dropped, so the remaining records are not needed.
-    #[error("the snapshot was closed")]
-    Dropped,
-    #[error(transparent)]
-    Io(#[from] std::io::Error),
-    #[error(transparent)]
-    Fault(#[from] Fault),
 }
 
 impl Snapshot {
@@ -70,14 +58,14 @@ impl Snapshot {
         save(source, &path).await?;
         let reader = blocking(move || {
             let read = || {
-                let text = |failure: kv_cmdline::Failure| failure.message.unwrap_or_default();
-                let database = Database::open(&path, Duration::ZERO).map_err(text)?;
-                database.check_digest().map_err(text)?;
-                let read = database.read::<Interrupted>(&ProgressBar::hidden(), &mut |batch| {
+                let database = Database::open(&path, Duration::ZERO)?;
+                database.check_digest()?;
+                let read = database.read::<Failure>(&ProgressBar::hidden(), &mut |batch| {
                     let sent = sender.blocking_send(Ok(Some(batch)));
-                    sent.map_err(|_| Interrupted::Dropped)
+                    // If the `Snapshot` was dropped, the remaining records are not needed.
+                    sent.map_err(|_| "the snapshot was closed".into())
                 });
-                read.map(|_| None).map_err(|error| error.to_string())
+                read.map(|_| None)
             };
             sender.blocking_send(read()).ok();
         });
@@ -141,10 +129,10 @@ impl Drop for Snapshot {
 /// Saves a snapshot of `source` as a temporary file that only its owner can read.
 pub async fn save(source: &Side, path: &Path) -> Result<()> {
     let unwritable = |error| {
-        let (path, reason) = (path.display(), kv_cmdline::reason(&error));
-        Stop::Fatal(format!(
-            "cannot save the snapshot as {path}: {reason}; set TMPDIR to a directory with space for the database"
-        ))
+        let context = format!("cannot save the snapshot as {}", path.display());
+        let advice = "; set TMPDIR to a directory with space for the database";
+        let reason = Reason::os(&error).context(context);
+        Stop::fatal(reason.map(|text| text + advice))
     };
     fs::remove_file(path).ok();
     let mut options = fs::File::options();
@@ -182,6 +170,6 @@ fn records(batch: &Batch) -> Result<Vec<FollowRecord>> {
     Ok(records)
 }
 
-fn unreadable(reason: impl std::fmt::Display) -> Stop {
-    Stop::Fatal(format!("cannot read the snapshot of the source: {reason}"))
+fn unreadable(reason: impl Into<Failure>) -> Stop {
+    Stop::fatal(Failure::error(reason).context("cannot read the snapshot of the source"))
 }

@@ -17,8 +17,8 @@ use kv_api::kvpb::{
     FollowChanges, FollowLeases, FollowRecord, FollowRequest, FollowUsers, LeaseRecord,
 };
 use kv_api::mvccpb::KeyValue;
-use kv_client::{Keys, Watcher};
-use kv_cmdline::{Voice, progress};
+use kv_client::{Cause, Keys, Watcher};
+use kv_cmdline::{Failure, Voice, progress};
 use kv_state::machine::follow::PROVISIONAL_TTL;
 use prost::Message;
 use tokio::time::Instant;
@@ -101,7 +101,7 @@ impl Follower {
         let (source, target, revision) = (&self.source, &self.target, self.revision());
         self.source_revision().await?;
         if source.has_compacted(revision).await? {
-            return Err(Stop::Fatal(format!(
+            return Err(Stop::fatal(format!(
                 "{target} is at revision {revision}, and {source} has compacted the changes since. Replace {target} with \
                  an empty kv cluster, or with an etcd that is restored from:  kv snapshot save --format=etcd"
             )));
@@ -113,7 +113,7 @@ impl Follower {
     async fn source_revision(&self) -> Result<i64> {
         let (ours, theirs) = (self.source.revision().await?, self.revision());
         if ours < theirs {
-            return Err(Stop::Fatal(format!(
+            return Err(Stop::fatal(format!(
                 "{} is at revision {theirs}, ahead of {} at {ours}, so it is no copy. Check the order of --from and \
                  --to. If that is right, something else has written to it, and it cannot take over",
                 self.target, self.source
@@ -243,7 +243,7 @@ impl Follower {
     async fn copy_rest(&mut self) -> Result<()> {
         self.catch_up().await?;
         if !self.poll_leases().await? {
-            return Err(Stop::Retry(format!(
+            return Err(Stop::retry(format!(
                 "{} lists a lease that its leader does not know",
                 self.source
             )));
@@ -264,7 +264,7 @@ impl Follower {
         {
             Ok(())
         } else {
-            Err(Stop::Retry(format!(
+            Err(Stop::retry(format!(
                 "another process has cut over from {}",
                 self.source
             )))
@@ -279,7 +279,7 @@ impl Follower {
         };
         let response = self.target.slow().maintenance().follow(request).await;
         match response {
-            Err(error) if error.is(ApiError::TooManyRequests) => Err(Stop::Retry(format!(
+            Err(error) if error.is(ApiError::TooManyRequests) => Err(Stop::retry(format!(
                 "{}: {} (if this continues, raise --memory-limit on the destination's members)",
                 self.target,
                 ApiError::TooManyRequests
@@ -323,10 +323,9 @@ impl Follower {
                     0 => &response.cancel_reason,
                     _ => "changes were compacted before they were copied",
                 };
-                return Err(Stop::Retry(format!(
-                    "{} has cancelled the watch: {reason}",
-                    self.source
-                )));
+                let context = format!("{} has cancelled the watch", self.source);
+                let failure = Failure::caused(Cause::from_remote(reason), reason);
+                return Err(Stop::Retry(failure.context(context)));
             }
             bytes += response.encoded_len();
             for kv in response.events.into_iter().filter_map(|event| event.kv) {
@@ -335,7 +334,7 @@ impl Follower {
                     Some(last) => last.sub + 1,
                     None if kv.mod_revision == last.map_or(self.revision(), revision_of) + 1 => 0,
                     None => {
-                        return Err(Stop::Retry(format!(
+                        return Err(Stop::retry(format!(
                             "the watch of {} has skipped a revision",
                             self.source
                         )));

@@ -19,6 +19,7 @@ use clap::Args;
 use futures_util::future::OptionFuture;
 use kv_api::fence::{Fence, Stage};
 use kv_api::kvpb::follow_request::Step;
+use kv_base::os_text;
 use kv_client::Config;
 use kv_cmdline::{Exit, Failure};
 use kv_ctl::Context;
@@ -73,7 +74,7 @@ impl Follow {
         let listen = |kind| signal(kind).map_err(Failure::error);
         let mut user = listen(SignalKind::user_defined1())?;
         let (from, to) = self.configs(context)?;
-        let mut signals = Signals::new().map_err(Failure::error)?;
+        let mut signals = Signals::new()?;
         let mut hangup = (!is_under_nohup())
             .then(|| listen(SignalKind::hangup()))
             .transpose()?;
@@ -136,8 +137,7 @@ impl Follow {
             skip_verify: globals.insecure_skip_tls_verify,
             ..tls::Options::default()
         };
-        let (dialer, needs_tls) =
-            Dialer::of_user(options).map_err(|error| Failure::new(Exit::BadArgs, error))?;
+        let (dialer, needs_tls) = Dialer::of_user(options).map_err(Failure::args)?;
         (to.dialer, to.tls) = (dialer, needs_tls || !globals.insecure_transport);
         Ok((from, to))
     }
@@ -174,14 +174,14 @@ impl Migration {
     /// Runs the migration, and retries after temporary errors. Returns when the destination cluster has replaced the
     /// source.
     async fn run(&mut self, cut_over: &Trigger) -> Result<()> {
-        let mut reported = String::new();
+        let mut reported = None;
         loop {
             match self.attempt(cut_over).await {
                 Err(Stop::Retry(reason)) if self.has_started => {
-                    if reason != reported {
+                    if reason.message != reported {
                         kv_cmdline::remark(format_args!("{reason}; retrying"));
                     }
-                    reported = reason;
+                    reported = reason.message;
                 }
                 outcome => return outcome,
             }
@@ -216,7 +216,7 @@ impl Migration {
         cut_over: &Trigger,
     ) -> Result<()> {
         if source.is_same_cluster(target).await? {
-            return Err(Stop::Fatal(format!(
+            return Err(Stop::fatal(format!(
                 "{source} and {target} are the same cluster; check --from and --to"
             )));
         }
@@ -232,7 +232,7 @@ impl Migration {
                 self.begin(&follower, &fences).await?;
                 self.finish(&mut follower).await?;
             } else if !is_ours || !fences.is_empty() || follower.is_behind().await? {
-                return Err(Stop::Fatal(format!(
+                return Err(Stop::fatal(format!(
                     "{source} was replaced in an earlier cut-over, and its data may be outdated. If no other cluster \
                      accepts its clients, put it back into service:  kv ctl alarm disarm --endpoints={source}"
                 )));
@@ -283,9 +283,10 @@ impl Migration {
             source.raise(blocked).await?;
             follower.drain().await
         });
-        let late = |_| Stop::Fatal("it took longer than --command-timeout".into());
+        let late = |_| Stop::fatal("it took longer than --command-timeout");
         if let Err(reason) = drained.await.map_err(late).flatten() {
-            return Err(Stop::Fatal(format!("the cut-over is cancelled: {reason}")));
+            let reason = Failure::from(reason).context("the cut-over is cancelled");
+            return Err(Stop::Fatal(reason));
         }
         // The request that marks the source as replaced may be applied even if it fails. So from here on, an error does
         // not unblock the source.
@@ -363,7 +364,7 @@ async fn check_source(source: &Side) -> Result<Vec<Fence>> {
             .filter(move |fence| fence.stage == stage)
     };
     if of(Stage::Following).next().is_some() {
-        return Err(Stop::Fatal(format!(
+        return Err(Stop::fatal(format!(
             "{source} is itself a copy that follows another cluster; check the order of --from and --to"
         )));
     }
@@ -397,11 +398,11 @@ fn lock(source: &Side) -> Result<UnixListener> {
     let name = SocketAddr::from_abstract_name(format!("kv-adopt-follow-{:x}", source.id));
     let bound = name.and_then(|name| UnixListener::bind_addr(&name));
     bound.map_err(|error| {
-        Stop::Fatal(match error.kind() {
+        Stop::fatal(match error.kind() {
             std::io::ErrorKind::AddrInUse => format!(
                 "another process on this machine follows {source}; to cut over, send it the signal USR1, or stop it first"
             ),
-            _ => format!("cannot create a socket as a lock: {}", kv_cmdline::reason(&error)),
+            _ => format!("cannot create a socket as a lock: {}", os_text(&error)),
         })
     })
 }

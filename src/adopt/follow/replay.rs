@@ -68,7 +68,7 @@ pub(crate) async fn revisions(target: &Side, revisions: &[Vec<&KeyValue>]) -> Re
     }
     // Another client may have written to the destination cluster. Retrying is safe, because each attempt begins by
     // comparing the clusters.
-    Err(Stop::Retry(format!(
+    Err(Stop::retry(format!(
         "{target} has changed unexpectedly after revision {}",
         first - 1
     )))

@@ -12,6 +12,7 @@ use kv_api::etcdserverpb::{
 use kv_api::fence::Fence;
 use kv_api::kvpb::LeaseRecord;
 use kv_client::{Client, Config, Endpoint, Keys};
+use kv_cmdline::Failure;
 use tonic::Code;
 
 /// The timeout of calls that take longer the more data the cluster has.
@@ -30,9 +31,25 @@ pub(crate) type Result<T> = std::result::Result<T, Stop>;
 pub enum Stop {
     /// The error is temporary, so the migration is tried again.
     #[error("{0}")]
-    Retry(String),
+    Retry(Failure),
     #[error("{0}")]
-    Fatal(String),
+    Fatal(Failure),
+}
+
+impl Stop {
+    pub(crate) fn retry(reason: impl Into<Failure>) -> Stop {
+        Stop::Retry(reason.into())
+    }
+
+    pub(crate) fn fatal(reason: impl Into<Failure>) -> Stop {
+        Stop::Fatal(reason.into())
+    }
+}
+
+impl From<Stop> for Failure {
+    fn from((Stop::Retry(failure) | Stop::Fatal(failure)): Stop) -> Failure {
+        failure
+    }
 }
 
 /// A connection to one member of a cluster. It does not fail over: leases, users and snapshots are read from the
@@ -58,7 +75,7 @@ impl fmt::Display for Side {
 impl Side {
     /// Connects to the first endpoint that serves a linearizable read.
     pub async fn connect(config: &Config) -> Result<Side> {
-        let mut failure = Stop::Fatal("the list of endpoints is empty".into());
+        let mut failure = Stop::fatal("the list of endpoints is empty");
         for endpoint in &config.endpoints {
             let connect = async {
                 let client = Client::connect(config.only(endpoint)).await?;
@@ -83,8 +100,8 @@ impl Side {
     /// Returns when the connection has failed, and a new one cannot be opened.
     pub(crate) async fn lost(&self) -> Stop {
         loop {
-            if let Some(problem) = self.client.problem().map(|problem| problem.cause) {
-                return Stop::Retry(format!("{self}: {problem}"));
+            if let Some(problem) = self.client.problem() {
+                return Stop::retry(Failure::caused(problem.known, problem.cause).context(self));
             }
             tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
         }
@@ -204,7 +221,7 @@ impl Side {
             .filter(|alarm| alarm.alarm() == AlarmType::Corrupt);
         let fences: Option<Vec<Fence>> = corrupt.map(Fence::of).collect();
         fences.ok_or_else(|| {
-            Stop::Fatal(format!(
+            Stop::fatal(format!(
                 "{self} has a CORRUPT alarm: its members have different data. Repair it first:  kv doctor --endpoints={self}"
             ))
         })
@@ -231,7 +248,7 @@ fn probe(revision: i64) -> RangeRequest {
 
 fn stop(endpoint: &str, error: &kv_client::Error) -> Stop {
     use Code::*;
-    let reason = format!("{endpoint}: {error}");
+    let reason = Failure::from(error.clone()).context(endpoint);
     match error.code() {
         Unavailable | DeadlineExceeded | Cancelled | Aborted | Unknown | Internal => {
             Stop::Retry(reason)
@@ -239,9 +256,9 @@ fn stop(endpoint: &str, error: &kv_client::Error) -> Stop {
         _ if error.is(ApiError::Compacted) || error.is(ApiError::InvalidAuthToken) => {
             Stop::Retry(reason)
         }
-        _ if error.is_too_large() => Stop::Fatal(format!(
-            "{reason}. One revision of the source does not fit into a request; restart the copy with a higher --max-request-bytes"
-        )),
+        _ if error.is_too_large() => Stop::fatal(reason.map(|text| {
+            text + ". One revision of the source does not fit into a request; restart the copy with a higher --max-request-bytes"
+        })),
         _ => Stop::Fatal(reason),
     }
 }

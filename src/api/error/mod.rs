@@ -80,16 +80,10 @@ impl Succeeded {
     }
 }
 
-impl From<Unlisted> for Error {
-    fn from(refusal: Unlisted) -> Error {
-        Error::Status(Box::new(Status::from(refusal)))
-    }
-}
-
-impl From<Detailed> for Error {
-    fn from(refusal: Detailed) -> Error {
-        Error::Status(Box::new(Status::from(refusal)))
-    }
+kv_base::conversions! {
+    Error:
+    |refusal: Unlisted| Error::Status(Box::new(refusal.into())),
+    |refusal: Detailed| Error::Status(Box::new(refusal.into())),
 }
 
 impl From<Error> for Status {

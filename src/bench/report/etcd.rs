@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 use std::{env, fs};
 
+use kv_base::Reason;
 use kv_cmdline::Failure;
 use kv_text::{format_duration, go};
 use serde_json::{Value, json};
@@ -129,13 +130,12 @@ fn perfdash(part: &Part) -> Value {
 
 /// Writes the file for `--report-perfdash`, and returns the message with its path.
 pub(crate) fn save_for_perfdash(part: &Part) -> Result<String, Failure> {
-    let page = serde_json::to_string_pretty(&perfdash(part)).map_err(Failure::error)?;
+    let page = serde_json::to_string_pretty(&perfdash(part)).map_err(|error| error.to_string())?;
     let dir = env::var("ARTIFACTS").ok().filter(|dir| !dir.is_empty());
     let dir = dir.unwrap_or_else(|| "_artifacts".into());
     let now = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ");
     let path = Path::new(&dir).join(format!("EtcdAPI_benchmark_{}_{now}.json", part.name));
-    let refused =
-        |error| Failure::error(kv_cmdline::unreadable(&path.display().to_string(), &error));
+    let refused = |error| Reason::open(path.display(), &error);
     fs::create_dir_all(&dir).map_err(refused)?;
     fs::write(&path, page).map_err(refused)?;
     Ok(format!(

@@ -32,7 +32,7 @@ pub(crate) struct Compaction {
 
 impl Compaction {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let revision = go::parse_int(&self.revision, 10).map_err(Failure::error)?;
+        let revision = go::parse_int(&self.revision, 10)?;
         let request = CompactionRequest {
             revision,
             physical: self.physical,

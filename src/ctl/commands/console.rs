@@ -40,8 +40,7 @@ impl Console {
         let client = Client::connect(config.clone()).await?;
         let bound = bind(self.port)?;
         let mut random = [0; 16];
-        aws_lc_rs::rand::fill(&mut random)
-            .map_err(|_| Failure::error("cannot create a random token"))?;
+        aws_lc_rs::rand::fill(&mut random).map_err(|_| "cannot create a random token")?;
         let token = format!("{:032x}", u128::from_le_bytes(random));
         let port = bound.port().unwrap_or_default();
         context.line(format_args!(
@@ -78,7 +77,7 @@ impl Console {
 
 fn bind(port: i64) -> Result<Bound, Failure> {
     let port = u16::try_from(port).map_err(|_| Failure::args("--port must be from 0 to 65535"))?;
-    let url = Url::parse(&format!("http://127.0.0.1:{port}")).map_err(Failure::error)?;
+    let url = Url::parse(&format!("http://127.0.0.1:{port}"))?;
     Bound::bind(&url, false)
-        .map_err(|error| Failure::error(format!("{error}; choose another --port")))
+        .map_err(|error| Failure::from(error).map(|text| text + "; choose another --port"))
 }

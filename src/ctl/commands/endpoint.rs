@@ -85,9 +85,7 @@ pub(crate) async fn endpoints(
     let linearizable = !progress::is_shown(context.voice);
     let members = client.list(MemberListRequest { linearizable }).await;
     let members = members.map_err(|error| {
-        Failure::error(format!(
-            "failed to fetch endpoints from etcd cluster member list: {error}"
-        ))
+        Failure::from(error).context("failed to fetch endpoints from etcd cluster member list")
     })?;
     let members = members.members.into_iter();
     let urls: Vec<_> = members.flat_map(|member| member.client_urls).collect();

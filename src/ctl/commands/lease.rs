@@ -85,8 +85,7 @@ async fn grant(ttl: &str, context: &mut Context) -> Result<(), Failure> {
         .map_err(|why| Failure::args(format!("bad TTL ({why})")).with_hint(TTL_HINT))?;
     let lease = context.client().await?.lease();
     let response = lease.grant(LeaseGrantRequest { ttl, id: 0 }).await;
-    let response =
-        response.map_err(|error| Failure::error(format!("failed to grant lease ({error})")))?;
+    let response = response.map_err(|error| failed("grant", error))?;
     context.print(&response)
 }
 
@@ -99,8 +98,7 @@ async fn revoke(word: &OsStr, context: &mut Context) -> Result<(), Failure> {
     };
     let lease = context.client().await?.lease();
     let response = lease.revoke(LeaseRevokeRequest { id }).await;
-    let response =
-        response.map_err(|error| Failure::error(format!("failed to revoke lease ({error})")))?;
+    let response = response.map_err(|error| failed("revoke", error))?;
     let sentence = format!("lease {} revoked", go::lease_id(id));
     context.print(&Done::new(sentence, response.header))
 }
@@ -192,6 +190,10 @@ pub(crate) async fn lease_of_key(
         // The word is a valid ID, so ignore a failed read: the user may have no permission for a key with this name.
         (Some(_), _) => Ok(None),
     }
+}
+
+fn failed(action: &str, error: kv_client::Error) -> Failure {
+    Failure::from(error).map(|why| format!("failed to {action} lease ({why})"))
 }
 
 /// Like etcdctl, `list`, `timetolive` and `keep-alive --once` exit with code 2 if their request fails.

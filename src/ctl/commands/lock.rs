@@ -98,7 +98,7 @@ fn start(command: &[OsString], turn: &QueueEntry, taken: i64) -> Result<Child, F
 }
 
 async fn wait(child: &mut Child) -> Result<(), Failure> {
-    let status = child.wait().await.map_err(Failure::error)?;
+    let status = child.wait().await?;
     match status.code() {
         Some(0) => Ok(()),
         Some(code) => Err(Failure::new(Exit::Child(code as u8), exit_text(status))),

@@ -115,14 +115,8 @@ impl MakeMirror {
     }
 
     fn destination(&self, context: &mut Context) -> Result<kv_client::Config, Failure> {
-        let options = tls::Options {
-            cert: self.dest_cert.clone(),
-            key: self.dest_key.clone(),
-            trusted_ca: self.dest_cacert.clone(),
-            ..tls::Options::default()
-        };
-        let (dialer, asks) =
-            Dialer::of_user(options).map_err(|error| Failure::new(Exit::BadArgs, error))?;
+        let options = tls::Options::from_files(&self.dest_cert, &self.dest_key, &self.dest_cacert);
+        let (dialer, asks) = Dialer::of_user(options).map_err(Failure::args)?;
         let (user, mut password) = login(&self.dest_user, &self.dest_password);
         if user.is_some() && password.is_none() && !self.dest_user.contains(':') {
             password = Some(input::ask_password("Destination Password: ")?);

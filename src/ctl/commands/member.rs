@@ -229,7 +229,7 @@ fn too_many(words: impl Iterator<Item = String>) -> Failure {
 fn urls(list: &str) -> Result<Vec<String>, Failure> {
     let urls: Vec<String> = list.split(',').map(|url| url.trim().to_string()).collect();
     for url in &urls {
-        Url::parse(url).map_err(Failure::error)?;
+        Url::parse(url)?;
     }
     Ok(urls)
 }

@@ -13,6 +13,7 @@ use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use kv_api::etcdserverpb::SnapshotResponse;
 use kv_api::snapshot::{DIGEST_BYTES, has_digest};
+use kv_base::Reason;
 use kv_client::Responses;
 use kv_cmdline::{Exit, Failure, OWN, Voice, progress};
 use kv_runtime::telemetry::{Level, tool};
@@ -129,7 +130,7 @@ async fn save(
     let (mut part, version) = match timeout {
         Some(timeout) => tokio::time::timeout(timeout, fetch)
             .await
-            .unwrap_or_else(|_| Err(interrupted("context deadline exceeded")))?,
+            .unwrap_or_else(|_| Err(interrupted(kv_client::Error::DeadlineExceeded)))?,
         None => fetch.await?,
     };
     part.verify()?;
@@ -165,8 +166,8 @@ impl Part {
         let path = PathBuf::from(path);
         let shown = path.display().to_string();
         let file = open_exclusive(&path).map_err(|error| {
-            let why = kv_cmdline::unreadable(&shown, &error);
-            interrupted(format!("could not open {shown} ({why})"))
+            let why = Reason::open(&shown, &error);
+            interrupted(why).map(|why| format!("could not open {shown} ({why})"))
         })?;
         Ok(Part {
             path,
@@ -236,8 +237,7 @@ impl Part {
         self.file.sync_all().map_err(refused)?;
         fs::rename(&self.path, target).map_err(|error| {
             let (part, target) = (self.path.display(), target.display());
-            let why = kv_cmdline::reason(&error);
-            interrupted(format!("could not rename {part} to {target} ({why})"))
+            refused(error).map(|why| format!("could not rename {part} to {target} ({why})"))
         })?;
         self.finished = true;
         // Sync the directory to make the rename durable.
@@ -285,16 +285,16 @@ fn open_exclusive(path: &Path) -> io::Result<File> {
 /// Reports an error with its gRPC code, even if it is a known etcd API error.
 fn call_failed(error: kv_client::Error) -> Failure {
     match error {
-        kv_client::Error::Status { .. } => interrupted(error.status_text()),
+        kv_client::Error::Status { .. } => interrupted(error.clone()).map(|_| error.status_text()),
         other => interrupted(other),
     }
 }
 
 fn refused(error: io::Error) -> Failure {
-    interrupted(kv_cmdline::reason(&error))
+    interrupted(Reason::os(&error))
 }
 
-fn interrupted(message: impl std::fmt::Display) -> Failure {
+fn interrupted(message: impl Into<Failure>) -> Failure {
     Failure::new(Exit::Interrupted, message)
 }
 

@@ -64,7 +64,7 @@ impl Shell {
             root: line.path[0],
             config: settings.config,
         };
-        let mut editor = editor(completer).map_err(Failure::error)?;
+        let mut editor = editor(completer).map_err(|error| error.to_string())?;
         let file = history_file();
         if let Some(file) = &file {
             // Ignore errors: the history file may not exist yet.
@@ -80,7 +80,7 @@ impl Shell {
                 Ok(line) => line,
                 Err(ReadlineError::Interrupted) => continue,
                 Err(ReadlineError::Eof) => break,
-                Err(error) => return Err(Failure::error(error)),
+                Err(error) => return Err(Failure::error(error.to_string())),
             };
             if let Err(failure) = commands.run(&line) {
                 kv_cmdline::print_error(context.voice, &failure);
@@ -128,14 +128,14 @@ struct Commands {
 
 impl Commands {
     fn new(line: &Line<'_>) -> Result<Commands, Failure> {
-        kv_runtime::signals::ignore_interrupts().map_err(Failure::error)?;
+        kv_runtime::signals::ignore_interrupts()?;
         let flags = line.flags.iter().flat_map(|(name, values)| {
             values
                 .iter()
                 .map(move |value| parse::long_flag(name, value))
         });
         Ok(Commands {
-            program: std::env::current_exe().map_err(Failure::error)?,
+            program: std::env::current_exe()?,
             flags: flags.collect(),
             password: None,
         })
@@ -164,7 +164,7 @@ impl Commands {
             command.env("ETCDCTL_PASSWORD", password);
         }
         let status = command.arg("ctl").args(&self.flags).args(words).status();
-        Ok(status.map_err(Failure::error)?.success())
+        Ok(status?.success())
     }
 
     /// Runs all lines of `script`. Continues after a failed command, but then fails at the end.

@@ -8,6 +8,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full};
+use kv_client::Cause;
 use kv_client::discover;
 use kv_cmdline::{Exit, Failure};
 use kv_net::{Address, Dialer, Scheme, Target, tls};
@@ -44,9 +45,11 @@ struct Members {
 #[derive(Debug)]
 pub(crate) enum Error {
     /// No member answered. Holds the error of each endpoint that was tried.
-    Unreachable(Vec<String>),
+    Unreachable(Vec<Failure>),
     /// The request was rejected. For an error about a key, the text starts with the error code.
     Refused(String),
+    /// `--total-timeout` has passed.
+    Late,
 }
 
 /// An HTTP request that can be sent to any member.
@@ -129,13 +132,9 @@ impl Client {
         };
         let login = flag(line, "username");
         let file = |name| flag(line, name).unwrap_or_default();
-        let (dialer, _) = Dialer::of_user(tls::Options {
-            cert: file("cert-file"),
-            key: file("key-file"),
-            trusted_ca: file("ca-file"),
-            ..tls::Options::default()
-        })
-        .map_err(fail)?;
+        let [cert, key, ca] = ["cert-file", "key-file", "ca-file"].map(file);
+        let options = tls::Options::from_files(&cert, &key, &ca);
+        let (dialer, _) = Dialer::of_user(options).map_err(fail)?;
         Ok(Client {
             dialer,
             endpoints,
@@ -154,7 +153,7 @@ impl Client {
         }
         let members = client.members().await.map_err(|error| match &error {
             Error::Unreachable(_) => error.end(BAD_CONNECTION),
-            Error::Refused(_) => error.end(SERVER_ERROR),
+            Error::Refused(_) | Error::Late => error.end(SERVER_ERROR),
         })?;
         let urls = members.into_iter().flat_map(|member| member.client_urls);
         let urls: Vec<String> = urls.collect();
@@ -189,8 +188,7 @@ impl Client {
     /// Tries the endpoints in order, within `--total-timeout`.
     pub(crate) async fn ask(&self, ask: HttpRequest) -> Result<Reply, Error> {
         let asked = tokio::time::timeout(self.total, self.try_all(&ask, Some(self.timeout)));
-        let late = || Err(Error::Refused("context deadline exceeded".into()));
-        asked.await.unwrap_or_else(|_| late())
+        asked.await.unwrap_or(Err(Error::Late))
     }
 
     /// Like [`Client::ask`], but without timeouts. Used for watches.
@@ -199,7 +197,7 @@ impl Client {
     }
 
     /// Fetches `path` from one member.
-    pub(crate) async fn page(&self, url: &str, path: &str) -> Result<Bytes, String> {
+    pub(crate) async fn page(&self, url: &str, path: &str) -> Result<Bytes, Failure> {
         let ask = HttpRequest::get(path);
         let sent = tokio::time::timeout(self.total, self.send(url, &ask, &mut false)).await;
         let sent = sent.unwrap_or_else(|_| Err("context deadline exceeded".into()));
@@ -229,12 +227,14 @@ impl Client {
             match reply {
                 // After a 5xx status, try the next member.
                 Ok(Ok(reply)) if reply.status.is_server_error() => {
-                    reasons.push(refusal(&reply));
+                    reasons.push(refusal(&reply).into());
                 }
                 Ok(Ok(reply)) if reply.status.is_success() => return Ok(reply),
                 Ok(Ok(reply)) => return Err(Error::Refused(refusal(&reply))),
                 Ok(Err(reason)) => reasons.push(reason),
-                Err(_) => reasons.push(format!("client: endpoint {url} exceeded header timeout")),
+                Err(_) => {
+                    reasons.push(format!("client: endpoint {url} exceeded header timeout").into())
+                }
             }
             // The member may have applied the write despite the error. A retry could apply it twice.
             if maybe_sent && ask.method != Method::GET {
@@ -251,14 +251,17 @@ impl Client {
         url: &str,
         ask: &HttpRequest,
         maybe_sent: &mut bool,
-    ) -> Result<Reply, String> {
+    ) -> Result<Reply, Failure> {
         let (scheme, address) = Address::read(url);
         let target = Target {
             is_secure: scheme.and_then(Scheme::requires_tls).unwrap_or(false),
             address,
         };
         let host = target.address.authority().into_owned();
-        let failed = |error: io::Error| target.address.unreached(&error);
+        let failed = |error: io::Error| {
+            let cause = Cause::of_dial(&target.address, &error);
+            Failure::caused(cause, target.address.unreached(&error))
+        };
         let request = self
             .request(&host, ask)
             .map_err(|error| error.to_string())?;
@@ -295,6 +298,7 @@ impl Error {
     fn text(&self) -> String {
         match self {
             Error::Refused(text) => text.clone(),
+            Error::Late => "context deadline exceeded".into(),
             Error::Unreachable(reasons) => {
                 let list = numbered(reasons, "; ");
                 format!("client: etcd cluster is unavailable or misconfigured{list}")
@@ -304,11 +308,16 @@ impl Error {
 
     /// Converts the error of a command about keys, such as `get` or `set`, into a failure with the exit code `code`.
     pub(crate) fn end(self, code: u8) -> Failure {
-        let failure = Failure::new(Exit::Child(code), format!(" {}", self.text()));
-        match self {
-            Error::Refused(_) => failure,
-            Error::Unreachable(reasons) => failure.with_advice(numbered(&reasons, "") + "\n"),
-        }
+        let text = format!(" {}", self.text());
+        let failure = match self {
+            Error::Refused(_) => text.into(),
+            Error::Late => Failure::caused(Some(Cause::Deadline), text),
+            Error::Unreachable(reasons) => {
+                let cause = reasons.iter().find_map(|reason| reason.cause);
+                Failure::caused(cause, text).with_advice(numbered(&reasons, "") + "\n")
+            }
+        };
+        Failure::new(Exit::Child(code), failure)
     }
 
     /// Prints the error of a command that is not about keys, and returns a failure with exit code 1.
@@ -318,7 +327,7 @@ impl Error {
 }
 
 /// Formats one line for each reason, after `prefix` and its number.
-fn numbered(reasons: &[String], prefix: &str) -> String {
+fn numbered(reasons: &[Failure], prefix: &str) -> String {
     let line = |(at, reason)| format!("{prefix}error #{at}: {reason}\n");
     reasons.iter().enumerate().map(line).collect()
 }

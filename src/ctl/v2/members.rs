@@ -147,7 +147,7 @@ async fn is_healthy(client: &Client, member: &Member) -> bool {
         let page = client.page(url, "/health").await;
         let page = page.and_then(|page| {
             let page = serde_json::from_slice::<Value>(&page);
-            page.map_err(|error| error.to_string())
+            page.map_err(|error| error.to_string().into())
         });
         match page {
             Ok(page) => {

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use kv_base::os_text;
 use kv_cmdline::Failure;
 use tokio::process::Command;
 
@@ -110,7 +111,6 @@ async fn execute(line: &Line, client: &Client) -> Result<(), Failure> {
             );
         // Wait for each command, so that its output and effects follow the order of the changes.
         let ended = command.status().await;
-        ended
-            .map_err(|error| fail(format!("exec: {program:?}: {}", kv_cmdline::reason(&error))))?;
+        ended.map_err(|error| fail(format!("exec: {program:?}: {}", os_text(&error))))?;
     }
 }

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use kv_api::etcdserverpb::Member;
+use kv_client::Cause;
 use kv_cmdline::advice;
 use kv_net::Url;
+use kv_net::tls;
 
 use super::{Finding, Level, each, finding, list};
 use crate::cluster::{Cluster, MemberProbe, Silence, without_scheme};
@@ -34,9 +36,9 @@ fn reasons(cluster: &Cluster, nodes: &[&MemberProbe]) -> String {
 }
 
 pub(crate) fn tls(cluster: &Cluster) -> Vec<Finding> {
-    let mut causes: Vec<(&advice::Tls, Vec<&MemberProbe>)> = Vec::new();
+    let mut causes: Vec<(tls::Cause, Vec<&MemberProbe>)> = Vec::new();
     for node in silent(cluster) {
-        let Some(cause) = node.tls.and_then(advice::for_cause) else {
+        let Some(Cause::Tls(cause)) = node.cause else {
             continue;
         };
         match causes.iter_mut().find(|(known, _)| *known == cause) {
@@ -44,20 +46,21 @@ pub(crate) fn tls(cluster: &Cluster) -> Vec<Finding> {
             None => causes.push((cause, vec![node])),
         }
     }
-    let report = |(advice, nodes): (&advice::Tls, Vec<&MemberProbe>)| {
+    let report = |(cause, nodes): (tls::Cause, Vec<&MemberProbe>)| {
         let mut evidence = reasons(cluster, &nodes);
         let own = cluster.own_certificate.as_ref();
-        if let Some(own) = own.filter(|_| advice.cause.is_remote()) {
+        if let Some(own) = own.filter(|_| cause.is_remote()) {
             evidence.push_str(&format!("\n{own}"));
         }
-        finding(Level::Broken, advice.problem, evidence, advice.fix)
+        let (problem, fix) = advice::for_tls(cause);
+        finding(Level::Broken, problem, evidence, fix)
     };
     causes.into_iter().map(report).collect()
 }
 
 pub(crate) fn unreachable(cluster: &Cluster) -> Vec<Finding> {
     let silent = silent(cluster).filter(|node| !node.refuses());
-    let silent = silent.filter(|node| node.tls.is_none());
+    let silent = silent.filter(|node| !matches!(node.cause, Some(Cause::Tls(_))));
     let mut by_cause: BTreeMap<Option<Silence>, Vec<&MemberProbe>> = BTreeMap::new();
     for node in silent {
         by_cause.entry(node.silence).or_default().push(node);

@@ -146,7 +146,7 @@ fn endpoints_with_the_same_tls_error_are_one_finding() {
         .map(|endpoint| MemberProbe {
             endpoint: endpoint.into(),
             problem: "remote error: tls: expired certificate".into(),
-            tls: Some(Cause::ClientExpired),
+            cause: Some(kv_client::Cause::Tls(Cause::ClientExpired)),
             ..MemberProbe::default()
         })
         .into();
@@ -183,7 +183,7 @@ fn each_rule_detects_its_condition() {
         (&["tls", "no-redundancy"], |c| {
             silence(c, 2);
             c.nodes[2].problem = "remote error: tls: certificate required".into();
-            c.nodes[2].tls = Some(Cause::ClientCertificateMissing);
+            c.nodes[2].cause = Some(kv_client::Cause::Tls(Cause::ClientCertificateMissing));
         }),
         (&["peer-certificates"], |c| {
             c.peer_certificates = vec![(1, issued_by("old")), (2, issued_by("new"))];

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use kv_base::Reason;
 use parking_lot::Mutex;
 use rustls::crypto::aws_lc_rs::Ticketer;
 use rustls::pki_types::UnixTime;
@@ -80,7 +81,7 @@ pub(crate) struct Accepted<S> {
 }
 
 impl Acceptor {
-    pub fn new(options: &Options, endpoint: Endpoint) -> Result<Acceptor, String> {
+    pub fn new(options: &Options, endpoint: Endpoint) -> Result<Acceptor, Reason> {
         options.check()?;
         let paths = [
             options.cert_source().to_string(),
@@ -261,7 +262,7 @@ impl Acceptor {
 }
 
 impl LoadedServer {
-    fn new(options: &Options, protocols: &[&[u8]]) -> Result<LoadedServer, String> {
+    fn new(options: &Options, protocols: &[&[u8]]) -> Result<LoadedServer, Reason> {
         let Settings {
             versions,
             provider,

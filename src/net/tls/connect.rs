@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::SystemTime;
 
+use kv_base::{Reason, reason};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ProtocolVersion};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -24,7 +25,7 @@ use super::{HTTP_1, HTTP_2, Options, Port, Settings, TIMEOUT, errors, files, thr
 #[derive(Debug, Default)]
 pub(crate) struct Connector {
     options: Options,
-    loaded: OnceLock<Result<Reloading<LoadedClient>, String>>,
+    loaded: OnceLock<Result<Reloading<LoadedClient>, Reason>>,
 }
 
 struct LoadedClient {
@@ -52,7 +53,7 @@ impl Connector {
         })
     }
 
-    fn loaded(&self) -> Result<Arc<LoadedClient>, String> {
+    fn loaded(&self) -> Result<Arc<LoadedClient>, Reason> {
         let loaded = self.loaded.get_or_init(|| {
             self.options.check()?;
             let (cert, key) = self.options.client_pair();
@@ -60,12 +61,12 @@ impl Connector {
             let options = self.options.clone();
             Reloading::new(paths, move || LoadedClient::new(&options))
         });
-        let loaded = loaded.as_ref().map_err(String::clone)?;
+        let loaded = loaded.as_ref().map_err(Reason::clone)?;
         Ok(loaded.get(|loaded| self.options.must_renew(loaded.fresh.as_ref())))
     }
 
     /// Reads the files, and fails if they are invalid.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), Reason> {
         self.loaded().map(drop)
     }
 
@@ -137,7 +138,7 @@ async fn wait_for_acceptance(
 }
 
 impl LoadedClient {
-    fn new(options: &Options) -> Result<LoadedClient, String> {
+    fn new(options: &Options) -> Result<LoadedClient, Reason> {
         if options.forbid_common_name {
             check_nameless(options.client_pair().0)?;
         }
@@ -187,13 +188,13 @@ impl LoadedClient {
 }
 
 /// Fails if the client certificate at `path` has a common name, because servers would treat that name as the user.
-fn check_nameless(path: &str) -> Result<(), String> {
+fn check_nameless(path: &str) -> Result<(), Reason> {
     if path.is_empty() {
         return Ok(());
     }
     let chain = files::certificates(path)?;
     match verify::common_name(&files::parse(&chain[0])?) {
-        Some(name) => Err(format!("cert has non empty Common Name ({name}): {path}")),
+        Some(name) => Err(reason!("cert has non empty Common Name ({name}): {path}")),
         None => Ok(()),
     }
 }

@@ -10,8 +10,42 @@ const UNKNOWN: &str = "certificate signed by unknown authority";
 const UNVERIFIED: &str = "tls: failed to verify certificate: x509: ";
 const OUTSIDE_VALIDITY: &str = "certificate has expired or is not yet valid";
 
-/// Part of each text in `UNSUPPORTED`.
-pub const REISSUE: &str = "issue it again";
+/// A part of the text for each cause. The first matching row applies. `remote error` means that the server rejected the
+/// client.
+const TEXTS: [(Cause, &str); 11] = [
+    (
+        Cause::ClientCertificateMissing,
+        "remote error: tls: certificate required",
+    ),
+    (
+        Cause::ClientExpired,
+        "remote error: tls: expired certificate",
+    ),
+    (
+        Cause::ClientUntrusted,
+        "remote error: tls: unknown certificate authority",
+    ),
+    (Cause::ClientRejected, "remote error: tls: "),
+    (Cause::ServerUnsupported, "issue it again"),
+    (
+        Cause::ServerExpired,
+        "certificate has expired or is not yet valid",
+    ),
+    (
+        Cause::ServerUntrusted,
+        "certificate signed by unknown authority",
+    ),
+    (Cause::ServerMisnamed, "certificate is valid for"),
+    (
+        Cause::ServerUnnamed,
+        "certificate is not valid for any names",
+    ),
+    (
+        Cause::ServerWithoutTls,
+        "first record does not look like a TLS handshake",
+    ),
+    (Cause::Closed, "error reading server preface"),
+];
 
 /// webpki's errors for certificates that Go accepts, and their texts.
 const UNSUPPORTED: [(&str, &str); 3] = [
@@ -75,8 +109,12 @@ pub enum Cause {
 impl Cause {
     /// Classifies the error of a client's handshake, or of a later read.
     pub fn of(error: &io::Error) -> Option<Cause> {
+        Cause::classify(tls_error(error)?)
+    }
+
+    fn classify(error: &Error) -> Option<Cause> {
         use CertificateError::*;
-        Some(match tls_error(error)? {
+        Some(match error {
             Error::AlertReceived(alert) => match alert {
                 AlertDescription::CertificateRequired => Cause::ClientCertificateMissing,
                 AlertDescription::CertificateExpired => Cause::ClientExpired,
@@ -100,6 +138,11 @@ impl Cause {
         })
     }
 
+    /// Recognises a TLS error that another process has sent as text.
+    pub fn from_remote(text: &str) -> Option<Cause> {
+        Some(TEXTS.iter().find(|(_, part)| text.contains(part))?.0)
+    }
+
     /// Returns true if the server has rejected the client.
     pub fn is_remote(self) -> bool {
         use Cause::*;
@@ -107,6 +150,20 @@ impl Cause {
             self,
             ClientCertificateMissing | ClientExpired | ClientUntrusted | ClientRejected
         )
+    }
+}
+
+/// Why kv does not accept a certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Objection {
+    pub text: String,
+    pub cause: Option<Cause>,
+}
+
+impl Objection {
+    pub(crate) fn new(error: Error) -> Objection {
+        let (text, cause) = (plain(&error), Cause::classify(&error));
+        Objection { text, cause }
     }
 }
 
@@ -245,7 +302,7 @@ pub(crate) fn reason(error: &Error) -> String {
 }
 
 /// Returns why a certificate was rejected, without Go's prefixes.
-pub(crate) fn plain(error: &Error) -> String {
+fn plain(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(error) => certificate(error, ""),
         other => reason(other),

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use kv_base::os_text;
+use kv_base::{Reason, reason};
 use rustls::InconsistentKeys;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
@@ -14,17 +14,17 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
 use super::errors;
 
-pub(crate) fn read(path: &str) -> Result<Vec<u8>, String> {
-    std::fs::read(path).map_err(|error| format!("open {path}: {}", os_text(&error)))
+pub(crate) fn read(path: &str) -> Result<Vec<u8>, Reason> {
+    std::fs::read(path).map_err(|error| Reason::open(path, &error))
 }
 
 /// Reads all certificates in a PEM file, in order.
-pub(crate) fn certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+pub(crate) fn certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, Reason> {
     let text = read(path)?;
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     let certificates = certificates.map_err(|error| format!("{path}: {error}"))?;
     if certificates.is_empty() {
-        return Err(format!(
+        return Err(reason!(
             "tls: failed to find any PEM data in certificate input ({path})"
         ));
     }
@@ -34,10 +34,10 @@ pub(crate) fn certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, S
     Ok(certificates)
 }
 
-pub(crate) fn key(path: &str) -> Result<PrivateKeyDer<'static>, String> {
+pub(crate) fn key(path: &str) -> Result<PrivateKeyDer<'static>, Reason> {
     let text = read(path)?;
     PrivateKeyDer::from_pem_slice(&text)
-        .map_err(|_| format!("tls: failed to find any PEM data in key input ({path})"))
+        .map_err(|_| reason!("tls: failed to find any PEM data in key input ({path})"))
 }
 
 pub(crate) fn parse<'a>(
@@ -54,9 +54,9 @@ pub(crate) struct Pair(CertifiedKey);
 impl Pair {
     /// Reads both files and checks that they match. rustls has the same check, but cannot parse X.509 v1 certificates,
     /// which `openssl x509 -req` creates by default.
-    pub(crate) fn read(cert: &str, key: &str, provider: &CryptoProvider) -> Result<Pair, String> {
+    pub(crate) fn read(cert: &str, key: &str, provider: &CryptoProvider) -> Result<Pair, Reason> {
         if cert.is_empty() || key.is_empty() {
-            return Err(format!(
+            return Err(reason!(
                 "KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"
             ));
         }
@@ -67,7 +67,7 @@ impl Pair {
         chain: Vec<CertificateDer<'static>>,
         secret: PrivateKeyDer<'static>,
         provider: &CryptoProvider,
-    ) -> Result<Pair, String> {
+    ) -> Result<Pair, Reason> {
         let secret = provider.key_provider.load_private_key(secret);
         let secret = secret.map_err(|error| errors::reason(&error))?;
         let own = secret.public_key();
@@ -78,7 +78,7 @@ impl Pair {
         if fits {
             Ok(Pair(CertifiedKey::new(chain, secret)))
         } else {
-            Err(errors::reason(&InconsistentKeys::KeyMismatch.into()))
+            Err(errors::reason(&InconsistentKeys::KeyMismatch.into()).into())
         }
     }
 
@@ -101,7 +101,7 @@ pub(crate) struct Revoked(HashSet<Vec<u8>>);
 
 impl Revoked {
     /// Reads a list in DER, as etcd does since 3.6, or in PEM, as earlier versions do.
-    pub(crate) fn read(path: &str) -> Result<Revoked, String> {
+    pub(crate) fn read(path: &str) -> Result<Revoked, Reason> {
         let bytes = read(path)?;
         let unwrapped = CertificateRevocationListDer::from_pem_slice(&bytes);
         let list = unwrapped.as_ref().map_or(&bytes[..], |list| list.as_ref());

@@ -27,10 +27,12 @@ pub use self::cluster_key::{
 };
 pub(crate) use self::connect::Connector;
 pub(crate) use self::errors::reworded;
-pub use self::errors::{Cause, Mismatch, REISSUE, mismatch, refusal, rejection};
+pub use self::errors::{Cause, Mismatch, Objection, mismatch, refusal, rejection};
 pub use self::self_signed::make as make_certificate;
 pub use self::settings::{Policy, Settings};
 pub use self::summary::Summary;
+use kv_base::Reason;
+
 use self::verify::Rules;
 
 /// How long a handshake may take.
@@ -39,18 +41,16 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 const HTTP_1: &[u8] = b"http/1.1";
 const HTTP_2: &[u8] = b"h2";
 
-/// Fails with the reason if kv accepts the certificate in the file `cert` neither from a client nor from a server.
+/// Returns an objection if kv accepts the certificate in the file `cert` neither from a client nor from a server.
 /// Also checks its issuer and its private key, unless the path `ca` or `key` is empty.
-pub fn check_certificate(cert: &str, key: &str, ca: &str) -> Result<(), String> {
+pub fn check_certificate(cert: &str, key: &str, ca: &str) -> Result<Option<Objection>, Reason> {
     let trusted = (!ca.is_empty()).then(|| files::certificates(ca));
     let trusted = trusted.transpose()?.unwrap_or_default();
-    if let Some(error) = verify::objection(&files::certificates(cert)?, &trusted) {
-        return Err(errors::plain(&error));
+    let error = verify::objection(&files::certificates(cert)?, &trusted);
+    if error.is_none() && !key.is_empty() {
+        files::Pair::read(cert, key, &Settings::default().provider)?;
     }
-    match key {
-        "" => Ok(()),
-        key => files::Pair::read(cert, key, &Settings::default().provider).map(drop),
-    }
+    Ok(error.map(Objection::new))
 }
 
 /// The TLS flags for either client or peer connections. An empty value means that the flag was not given.
@@ -101,6 +101,15 @@ impl fmt::Display for Options {
 }
 
 impl Options {
+    pub fn from_files(cert: &str, key: &str, trusted_ca: &str) -> Options {
+        Options {
+            cert: cert.into(),
+            key: key.into(),
+            trusted_ca: trusted_ca.into(),
+            ..Options::default()
+        }
+    }
+
     /// Uses a cluster key, and requires a certificate from the other side.
     pub fn with_cluster_key(mut self, issuance: Issuance) -> Options {
         if issuance.port == Port::Peer {

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use std::{fmt, fs};
 
 use arc_swap::ArcSwap;
+use kv_base::Reason;
 use kv_runtime::telemetry::raw;
 use parking_lot::Mutex;
 use tracing::warn;
@@ -19,7 +20,7 @@ pub(super) const SETTLED_AFTER: Duration = Duration::from_millis(100);
 
 pub(crate) struct Reloading<T> {
     paths: Vec<String>,
-    load: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
+    load: Box<dyn Fn() -> Result<T, Reason> + Send + Sync>,
     /// The last valid value.
     value: ArcSwap<T>,
     /// Held during a reload, so that only one caller reads the files.
@@ -45,8 +46,8 @@ impl<T> Reloading<T> {
     /// Loads the first value, or fails. Empty paths are ignored.
     pub(crate) fn new(
         paths: impl IntoIterator<Item = String>,
-        load: impl Fn() -> Result<T, String> + Send + Sync + 'static,
-    ) -> Result<Reloading<T>, String> {
+        load: impl Fn() -> Result<T, Reason> + Send + Sync + 'static,
+    ) -> Result<Reloading<T>, Reason> {
         let paths: Vec<String> = paths.into_iter().filter(|path| !path.is_empty()).collect();
         let stamps = stamps(&paths);
         let cached = Mutex::new(Cached {
@@ -83,7 +84,7 @@ impl<T> Reloading<T> {
                 self.value.store(Arc::new(value));
                 cached.logged_error.clear();
             }
-            Err(reason) if reason != cached.logged_error => {
+            Err(Reason { text: reason, .. }) if reason != cached.logged_error => {
                 warn!(
                     files = ?raw(self.paths.clone()),
                     error = reason,
@@ -141,7 +142,8 @@ mod tests {
             move || {
                 reads.fetch_add(1, Ordering::Relaxed);
                 let text = fs::read_to_string(&path).map_err(|error| error.to_string())?;
-                text.parse::<u32>().map_err(|error| error.to_string())
+                text.parse::<u32>()
+                    .map_err(|error| error.to_string().into())
             }
         };
         assert!(Reloading::new([path.clone()], load.clone()).is_err());

@@ -15,7 +15,7 @@ use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::signature::{ECDSA_P521_SHA512_ASN1_SIGNING, EcdsaKeyPair};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use kv_base::os_text;
+use kv_base::Reason;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     KeyPair, KeyUsagePurpose, SanType, SerialNumber,
@@ -25,7 +25,7 @@ use tracing::{info, warn};
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Returns the paths of the certificate and key in `dir`. Generates them for `hosts` if they are missing.
-pub fn make(dir: &Path, hosts: &[String], years: u64) -> Result<(String, String), String> {
+pub fn make(dir: &Path, hosts: &[String], years: u64) -> Result<(String, String), Reason> {
     if years == 0 {
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".into());
     }
@@ -35,13 +35,12 @@ pub fn make(dir: &Path, hosts: &[String], years: u64) -> Result<(String, String)
         return Ok((cert, key));
     }
     let (cert_text, key_text) = sign(hosts, years).map_err(|error| error.to_string())?;
-    let failed = |path: &str, error: io::Error| format!("open {path}: {}", os_text(&error));
     let mut private = DirBuilder::new();
     let made = private.recursive(true).mode(0o700).create(dir);
-    made.map_err(|error| failed(&dir.to_string_lossy(), error))?;
-    write(&key, 0o600, &key_text).map_err(|error| failed(&key, error))?;
+    made.map_err(|error| Reason::open(dir.display(), &error))?;
+    write(&key, 0o600, &key_text).map_err(|error| Reason::open(&key, &error))?;
     info!(path = key, "created key file");
-    write(&cert, 0o644, &cert_text).map_err(|error| failed(&cert, error))?;
+    write(&cert, 0o644, &cert_text).map_err(|error| Reason::open(&cert, &error))?;
     info!(path = cert, "created cert file");
     Ok((cert, key))
 }

@@ -7,7 +7,7 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::{X509Certificate, X509Name};
 
-use super::{errors, files, verify};
+use super::{Objection, files, verify};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
@@ -18,13 +18,13 @@ pub struct Summary {
     pub not_before: Timestamp,
     pub not_after: Timestamp,
     /// Why kv rejects the certificate, even if it trusts the issuer and the dates are right.
-    pub objection: Option<String>,
+    pub objection: Option<Objection>,
 }
 
 impl Summary {
     /// Describes the first certificate in a file.
     pub fn read(path: &str) -> Result<Summary, String> {
-        Summary::of(&files::certificates(path)?)
+        Summary::of(&files::certificates(path).map_err(|reason| reason.text)?)
     }
 
     /// Describes the first certificate of a chain.
@@ -36,7 +36,7 @@ impl Summary {
             is_self_signed: parsed.subject().as_raw() == parsed.issuer().as_raw(),
             not_before: date(parsed.validity().not_before.timestamp()),
             not_after: date(parsed.validity().not_after.timestamp()),
-            objection: verify::objection(chain, &[]).map(|error| errors::plain(&error)),
+            objection: verify::objection(chain, &[]).map(Objection::new),
         })
     }
 
@@ -51,7 +51,7 @@ impl fmt::Display for Summary {
         write!(f, "issued by {}, valid from {from} to {until}", self.issuer)?;
         self.objection
             .iter()
-            .try_for_each(|objection| write!(f, "; {objection}"))
+            .try_for_each(|objection| write!(f, "; {}", objection.text))
     }
 }
 

@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_base::{Reason, reason};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{
     WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
@@ -44,11 +45,11 @@ pub(crate) struct Trusted {
 
 impl Trusted {
     /// Reads the certificates in a file, or those of the system if `path` is empty.
-    pub(crate) fn read(path: &str) -> Result<Trusted, String> {
+    pub(crate) fn read(path: &str) -> Result<Trusted, Reason> {
         if path.is_empty() {
             return Ok(Trusted::system());
         }
-        Trusted::of(files::certificates(path)?).map_err(|reason| format!("{path}: {reason}"))
+        Trusted::of(files::certificates(path)?).map_err(|reason| reason!("{path}: {reason}"))
     }
 
     pub(crate) fn of(certificates: Vec<Certificate<'static>>) -> Result<Trusted, String> {

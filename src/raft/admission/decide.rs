@@ -6,6 +6,8 @@
 //!
 //! Nothing here reads a file, a socket or a clock. docs/internals/start.md has the same rules as a table.
 
+use kv_base::{LocalCause, Reason, reason};
+
 use super::{KnownMember, REMOVED, Roster};
 use crate::identity::Identity;
 
@@ -72,13 +74,13 @@ pub enum Reply {
     Listed(KnownMember),
     /// The same, but that cluster was founded with another token.
     OtherToken(KnownMember),
-    NotListed(String),
+    NotListed(Reason),
     /// The member of the empty log was removed, and has no successor.
     Removed,
     Admitted(Identity),
     /// There is no answer yet, or the leader cannot admit this member yet.
-    Later(String),
-    Refused(String),
+    Later(Reason),
+    Refused(Reason),
 }
 
 #[derive(Debug)]
@@ -107,7 +109,7 @@ pub(super) enum Action {
     Resume,
     /// Moves the files of any former identity away, and receives all data.
     StartAs(Identity),
-    Stop(String),
+    Stop(Reason),
 }
 
 /// Returns the next step of a starting member. The first row that matches applies.
@@ -119,16 +121,16 @@ pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
     match (files, flags.mode, reply) {
         (Empty, Init, NotAsked) => Ask(Question::Clusters),
         (Empty, Init, NoCluster(_)) => Found,
-        (Empty, Init, Clusters(found)) => Stop(format!(
+        (Empty, Init, Clusters(found)) => Stop(reason!(
             "--init: a cluster already runs ({}); start this member without --init to join it",
             describe(&found)
         )),
-        (Empty, Init, Later(why) | Refused(why)) => Stop(format!(
+        (Empty, Init, Later(why) | Refused(why)) => Stop(reason!(
             "--init: an address of --join may have a cluster ({why}); correct or stop that process, and try again"
         )),
         (_, Init, _) => Stop(HAS_DATA.into()),
 
-        (LoneData, Join, Clusters(found)) => Stop(format!(
+        (LoneData, Join, Clusters(found)) => Stop(reason!(
             "this member is a cluster of its own, but --join leads to another one ({}). Its files are kept, and have the \
              only copy of its writes. To join that cluster, move the data directory away. Otherwise correct --join",
             describe(&found)
@@ -140,14 +142,14 @@ pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
         (_, _, Admitted(own)) => StartAs(own),
 
         (Empty | EmptyLog(_), Join, NotAsked) => Ask(Question::Clusters),
-        (Empty | EmptyLog(_), Join, Refused(why)) => Stop(format!("cannot join: {why}")),
+        (Empty | EmptyLog(_), Join, Refused(why)) => Stop(why.context("cannot join")),
         (_, _, Clusters(mut found)) if found.len() == 1 => Ask(Question::Join(found.remove(0))),
         (_, _, Clusters(found)) => Wait(format!(
             "--join leads to different clusters ({}); compare them with kv doctor, and stop the wrong one",
             describe(&found)
         )),
         (_, _, NoCluster(why)) => Wait(format!("no address of --join answers: {why}")),
-        (_, _, Later(why)) => Wait(why),
+        (_, _, Later(why)) => Wait(why.text),
 
         (EmptyLog(own), _, NotAsked) => Ask(Question::Removal(own)),
         (EmptyLog(_), _, NotListed(_)) => Resume,
@@ -163,11 +165,11 @@ pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
             Found
         }
         (Empty, New, OtherToken(_)) => Stop(OTHER_TOKEN.into()),
-        (Empty, New, NotListed(why)) => Stop(format!(
+        (Empty, New, NotListed(why)) => Stop(why.map(|why| format!(
             "the cluster of this member runs already, but cannot be joined: {why}. Start this member with an \
              --initial-cluster that lists all members which \"member list\" shows. If this is to be a new cluster, stop \
              the members of the other one, or remove this member there with \"member remove\""
-        )),
+        ))),
 
         // This data may be a cluster of its own with acknowledged writes, so the operator decides.
         (Outdated, _, NotAsked) if flags.is_alone => Stop(NO_OTHERS.into()),
@@ -182,7 +184,7 @@ pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
         }
         (_, _, Listed(known) | OtherToken(known)) => Ask(Question::Replace(known)),
         (_, _, NotListed(why) | Refused(why)) => Stop(why),
-        (_, _, Removed) => Stop(REMOVED.into()),
+        (_, _, Removed) => Stop(Reason::new(LocalCause::Removed, REMOVED)),
     }
 }
 

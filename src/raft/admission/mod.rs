@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use kv_api::etcdserverpb::Member;
 use kv_api::kvpb::Join;
-use kv_base::Fault;
+use kv_base::{Fault, Reason};
 use kv_net::Url;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
@@ -42,7 +42,7 @@ pub trait PeerPort: Sync {
     fn clusters(&self) -> BoxFuture<'_, Vec<Reply>>;
 
     /// Asks the other members under which identity they know this member.
-    fn find(&self) -> BoxFuture<'_, Result<KnownMember, String>>;
+    fn find(&self) -> BoxFuture<'_, Result<KnownMember, Reason>>;
 
     /// Answers on this member's peer addresses that it has no data, until the result is dropped. A `newcomer` gets the
     /// connections of the peer protocol.
@@ -166,7 +166,7 @@ impl Admission<'_> {
         question: Question,
         files: Files,
         new_id: u64,
-    ) -> Result<Reply, String> {
+    ) -> Result<Reply, Reason> {
         let (port, connect) = (self.port, self.environment.connect.clone());
         let state = match question {
             Question::Clusters => {
@@ -176,7 +176,7 @@ impl Admission<'_> {
             Question::Removal(own) => return Ok(self.check_removal(own).await),
             Question::Join(roster) => return self.join(roster, files, new_id).await,
             Question::Founders => {
-                let founder = Arc::new(self.founder().map_err(|fault| fault.to_string())?);
+                let founder = Arc::new(self.founder()?);
                 let _listener = port.listen(Some(founder.clone()))?;
                 founder.found(port).await?
             }
@@ -243,7 +243,7 @@ impl Admission<'_> {
         roster: Roster,
         files: Files,
         member_id: u64,
-    ) -> Result<Reply, String> {
+    ) -> Result<Reply, Reason> {
         let (initial, cluster_id) = (&self.options.initial, roster.cluster_id);
         let peer_urls = Vec::from_iter(initial.advertise_peer_urls.iter().map(Url::to_string));
         let former = roster.members.iter().find(|member| {
@@ -285,7 +285,7 @@ impl Admission<'_> {
 }
 
 /// Waits until another member answers.
-async fn find_with_retries(port: &dyn PeerPort) -> Result<KnownMember, String> {
+async fn find_with_retries(port: &dyn PeerPort) -> Result<KnownMember, Reason> {
     let until = Instant::now() + FIND_TIMEOUT;
     let mut found = Err("the other members do not answer".into());
     while let Ok(answer) = timeout_at(until, port.find()).await {

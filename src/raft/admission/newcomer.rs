@@ -48,7 +48,7 @@ use kv_api::error::ApiError;
 use kv_api::kvpb::joined::Obstacle;
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{Greeting, Hello, Join, MemberChange, PeerRequest, PeerResponse, Ping, Refusal};
-use kv_base::Fault;
+use kv_base::{Fault, LocalCause, Reason, reason};
 use kv_net::Url;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -333,7 +333,7 @@ impl Newcomer {
                             return Ok(InitialState::Existing(None));
                         }
                         Ok(_) => is_unrelated = true,
-                        Err(why) => reason = why,
+                        Err(why) => reason = why.text,
                     }
                     warn!(reason, address = self.urls_of(&mismatched), "{OTHER_TOKEN}");
                 }
@@ -412,7 +412,7 @@ impl Newcomer {
         known: KnownMember,
         port: &dyn PeerPort,
         mut wait: Duration,
-    ) -> Result<InitialState, String> {
+    ) -> Result<InitialState, Reason> {
         let _decided = self.decided.drop_guard_ref();
         let start = Instant::now();
         let until = start + wait + JOIN_TIMEOUT;
@@ -443,23 +443,24 @@ impl Newcomer {
                             }
                             return Ok(InitialState::Existing(Some(identity)));
                         }
-                        Verdict::Gone => REMOVED.into(),
+                        Verdict::Gone => Reason::new(LocalCause::Removed, REMOVED),
                         Verdict::KnownMember => {
-                            format!("member {:x} is still in the cluster", own.member_id)
+                            reason!("member {:x} is still in the cluster", own.member_id)
                         }
-                        Verdict::Open(reason) | Verdict::Doubt(reason) => reason,
+                        Verdict::Open(reason) | Verdict::Doubt(reason) => reason.into(),
                     }
                 }
             };
             if Instant::now() >= until {
-                return Err(format!(
+                let text = format!(
                     "cannot join the cluster: {reason}. A majority of its members must run. If most of them have lost their \
                      data, restart one that still has it with --force-new-cluster"
-                ));
+                );
+                return Err(Reason { text, ..reason });
             }
             if Instant::now() >= log_at {
                 log_at += LOG_INTERVAL;
-                warn!(reason, "cannot join the cluster yet; trying again");
+                warn!(%reason, "cannot join the cluster yet; trying again");
             }
             sleep((start.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE)).await;
             known = port.find().await;
@@ -537,9 +538,9 @@ impl Newcomer {
             }
         }
         match from_leader {
-            Some(Obstacle::Rejected(reason)) => Reply::Refused(reason),
-            Some(Obstacle::Wait(reason)) => Reply::Later(reason),
-            None => Reply::Later(format!(
+            Some(Obstacle::Rejected(reason)) => Reply::Refused(reason.into()),
+            Some(Obstacle::Wait(reason)) => Reply::Later(reason.into()),
+            None => Reply::Later(reason!(
                 "no leader answers ({}); a majority of the members must run, and this member must reach {}",
                 failures.join("; "),
                 self.urls_of(&self.others)

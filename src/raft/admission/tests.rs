@@ -49,8 +49,11 @@ fn replies() -> Vec<(&'static str, Reply)> {
         removed: Vec::new(),
         dispensable,
     };
-    let [none, later, refused] =
-        [Reply::NoCluster, Reply::Later, Reply::Refused].map(|reply| reply(String::new()));
+    let [none, later, refused] = [
+        Reply::NoCluster("".into()),
+        Reply::Later("".into()),
+        Reply::Refused("".into()),
+    ];
     vec![
         ("not asked", Reply::NotAsked),
         ("no cluster", combine(vec![none.clone(), none.clone()])),
@@ -73,7 +76,7 @@ fn replies() -> Vec<(&'static str, Reply)> {
             "other token and never ran",
             Reply::OtherToken(known(false, true)),
         ),
-        ("not listed", Reply::NotListed(String::new())),
+        ("not listed", Reply::NotListed("".into())),
         ("removed", Reply::Removed),
         ("admitted", Reply::Admitted(OWN)),
     ]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kv_api::kvpb::ReadIndex;
-use kv_base::Fault;
+use kv_base::{Fault, LocalCause, Reason};
 use kv_state::machine::Machine;
 use kv_storage::disk::Disk;
 use kv_storage::tables::Tables;
@@ -331,14 +331,16 @@ fn plan_for(
         (None, InitialState::New) => options.initial.plan()?,
     };
     if plan.identity.cluster_id != identity.cluster_id {
-        return Err(Fault::Misconfigured(format!(
+        let text = format!(
             "{} belongs to member {:x} of cluster {:x}, but the flags describe member {:x} of cluster {:x}",
             options.data_dir.display(),
             identity.member_id,
             identity.cluster_id,
             plan.identity.member_id,
             plan.identity.cluster_id
-        )));
+        );
+        let reason = Reason::new(LocalCause::OtherMember, text);
+        return Err(Fault::Misconfigured(reason));
     }
     Ok(Some(plan).filter(|plan| plan.identity == identity))
 }

@@ -11,8 +11,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kv_base::Fault;
 use kv_base::tables::Batch;
+use kv_base::{Fault, LocalCause, Reason, reason};
 use kv_state::cluster;
 use kv_state::machine::snapshot::{ReadError, Status};
 use kv_state::machine::{Context, founding};
@@ -53,7 +53,8 @@ impl Restore {
         if !is_vacant(&self.data_dir) && !is_new_disk(&self.data_dir) {
             let dir = self.data_dir.display().to_string();
             let text = format!("data-dir {dir:?} not empty or could not be read");
-            return Err(Fault::WrongFiles(text));
+            let reason = Reason::new(LocalCause::DirectoryNotEmpty, text);
+            return Err(Fault::Misconfigured(reason));
         }
         if let Some(wal) = &self.wal_dir
             && wal.exists()
@@ -229,6 +230,6 @@ impl Planned {
         let members = &self.plan.members;
         let voters = members.keys().copied().collect();
         let membership = Membership::new(vec![voters], members.clone());
-        membership.map_err(|error| Fault::Misconfigured(error.to_string()))
+        membership.map_err(|error| Fault::Misconfigured(reason!("{error}")))
     }
 }

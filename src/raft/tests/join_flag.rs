@@ -1,7 +1,7 @@
 //! `--join`, with a simulated clock and simulated disks.
 
 use kv_api::kvpb::Join;
-use kv_base::Uptime;
+use kv_base::{Reason, Uptime};
 use kv_runtime::blocking::SimScheduler;
 use kv_runtime::clock::Clock;
 use kv_storage::testing::sim_disk::SimDisk;
@@ -152,7 +152,7 @@ impl PeerPort for Host {
         std::future::ready(Vec::from_iter(reply)).boxed()
     }
 
-    fn find(&self) -> BoxFuture<'_, Result<KnownMember, String>> {
+    fn find(&self) -> BoxFuture<'_, Result<KnownMember, Reason>> {
         unreachable!("no member needs a repair")
     }
 

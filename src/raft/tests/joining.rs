@@ -1,6 +1,7 @@
 //! Members without a log: when they found a cluster, wait or are admitted, and under which ID.
 
 use kv_api::etcdserverpb::MemberUpdateRequest;
+use kv_base::Reason;
 use kv_storage::wal;
 use kv_storage::wal::Wal;
 
@@ -37,7 +38,7 @@ impl Net {
         self.2.lock().insert(id, joiner.clone());
         let joined = joiner.join(known, &Finds(find), Duration::ZERO).await;
         self.2.lock().remove(&id);
-        joined
+        joined.map_err(|reason| reason.text)
     }
 }
 
@@ -64,7 +65,7 @@ impl Net {
 const UNREACHED: Finds<'_, '_> = Finds(&find_none);
 
 /// A `find` that reaches no member.
-fn find_none() -> BoxFuture<'static, Result<KnownMember, String>> {
+fn find_none() -> BoxFuture<'static, Result<KnownMember, Reason>> {
     async { Err("no member is reachable".into()) }.boxed()
 }
 

@@ -34,8 +34,8 @@ use kv_api::etcdserverpb::{
 use kv_api::kvpb;
 use kv_api::kvpb::MemberChange;
 use kv_api::kvpb::member_change::Change;
-use kv_base::Fault;
 use kv_base::tables::{Batch as Writes, Table};
+use kv_base::{Fault, Reason};
 use kv_net::Url;
 use kv_runtime::supervisor::{Group, Supervisor};
 use kv_runtime::testing::wait::{inject_delay_async, retry, until};
@@ -86,7 +86,7 @@ fn refusal(result: Result<Node, Fault>) -> String {
 
 /// Returns what the other members know about a starting member.
 pub(crate) type Find<'a> =
-    dyn Fn() -> BoxFuture<'a, Result<KnownMember, String>> + Send + Sync + 'a;
+    dyn Fn() -> BoxFuture<'a, Result<KnownMember, Reason>> + Send + Sync + 'a;
 
 /// The network of a starting member that has no `--join`, and is not reachable.
 pub(crate) struct Finds<'a, 'b>(pub(crate) &'b Find<'a>);
@@ -96,7 +96,7 @@ impl PeerPort for Finds<'_, '_> {
         unreachable!("there is no --join")
     }
 
-    fn find(&self) -> BoxFuture<'_, Result<KnownMember, String>> {
+    fn find(&self) -> BoxFuture<'_, Result<KnownMember, Reason>> {
         self.0()
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 
+use kv_base::{Reason, reason};
 use kv_net::Url;
 
 use super::{Config, FlagValues};
@@ -14,10 +15,9 @@ impl Config {
     pub(crate) fn bootstrap_members(
         &self,
         resolve: &dyn Fn(&str) -> Option<String>,
-    ) -> Result<BTreeMap<String, Vec<Url>>, String> {
+    ) -> Result<BTreeMap<String, Vec<Url>>, Reason> {
         let members = self.initial_cluster.members();
-        let members =
-            members.map_err(|error| format!("error setting up initial cluster: {error}"))?;
+        let members = members.map_err(|error| error.context("error setting up initial cluster"))?;
         self.initial_cluster.check(&self.name)?;
         if !self.existing {
             self.check_own_urls(&members[&self.name], resolve)?;
@@ -55,7 +55,7 @@ impl Config {
 }
 
 /// Parses `--join`. An address without a scheme gets that of this member's peer URL, and by default port 2380.
-pub(super) fn join_urls(typed: &FlagValues) -> Result<Vec<Url>, String> {
+pub(super) fn join_urls(typed: &FlagValues) -> Result<Vec<Url>, Reason> {
     let own = &typed.advertise_peer;
     let is_secure = own.iter().any(Url::is_secure);
     let scheme = if is_secure { "https" } else { "http" };
@@ -70,13 +70,14 @@ pub(super) fn join_urls(typed: &FlagValues) -> Result<Vec<Url>, String> {
             format!("{scheme}://{address}:2380")
         };
         Url::parse(&url).map_err(|error| {
-            format!("invalid --join {address:?}: {error}; expected a peer URL or host[:port]")
+            let error = error.context(format!("invalid --join {address:?}"));
+            error.map(|text| text + "; expected a peer URL or host[:port]")
         })
     };
     match typed.join.as_str() {
         "" => Ok(Vec::new()),
         text if text.split(',').any(|address| address.trim().is_empty()) => {
-            Err(format!("invalid --join {text:?}: remove the empty address"))
+            Err(reason!("invalid --join {text:?}: remove the empty address"))
         }
         text => text.split(',').map(str::trim).map(parse).collect(),
     }
@@ -132,7 +133,7 @@ mod tests {
                 "cannot be combined",
             ),
         ] {
-            let error = Config::check(&typed(line)).expect_err(line);
+            let error = Config::check(&typed(line)).expect_err(line).text;
             assert!(error.contains(reason), "{line}: {error}");
         }
     }
@@ -141,7 +142,8 @@ mod tests {
     fn a_new_member_must_be_listed_in_the_initial_cluster() {
         let resolve = |host: &str| (host == "member").then(|| "127.0.0.1".to_string());
         let check = |line: &str| {
-            config(line).bootstrap_members(&resolve).map(|members| {
+            let members = config(line).bootstrap_members(&resolve);
+            members.map_err(|reason| reason.text).map(|members| {
                 let pairs = members
                     .iter()
                     .map(|(name, urls)| format!("{name}={}", urls[0]));

@@ -1,5 +1,6 @@
 //! Validates combinations of flags, and collects warnings for the operator.
 
+use kv_base::{LocalCause, Reason};
 use kv_cmdline::Voice;
 use kv_net::Url;
 
@@ -13,17 +14,16 @@ const MAX_QUOTA: i64 = 8 << 30;
 const RECOMMENDED_MAX_REQUEST: usize = 10 << 20;
 
 /// Rejects flags that contradict each other. The checks run in the same order as in etcd.
-pub(crate) fn combinations(typed: &FlagValues) -> Result<(), String> {
+pub(crate) fn combinations(typed: &FlagValues) -> Result<(), Reason> {
     host::check(typed)?;
     addresses(typed)?;
     bootstrap(typed)?;
     timing(typed)?;
     // Only a member needs `--advertise-client-urls`. A v2 proxy does not.
     if typed.advertise_client.is_empty() && typed.proxy_mode == "off" {
-        return Err(
-            "--advertise-client-urls is required when --listen-client-urls is set explicitly"
-                .into(),
-        );
+        let text =
+            "--advertise-client-urls is required when --listen-client-urls is set explicitly";
+        return Err(Reason::new(LocalCause::NoAdvertisedUrl, text));
     }
     Ok(())
 }
@@ -187,7 +187,10 @@ mod tests {
     use super::super::tests::typed;
 
     fn refusal(line: &str) -> String {
-        Config::check(&typed(line)).err().unwrap_or_default()
+        Config::check(&typed(line))
+            .map_err(|reason| reason.text)
+            .err()
+            .unwrap_or_default()
     }
 
     #[test]

@@ -9,7 +9,7 @@
 use std::fs;
 use std::path::Path;
 
-use kv_base::os_text;
+use kv_base::{Reason, reason};
 use kv_cmdline::parse::closest;
 use serde_json::Value as Json;
 use tracing::warn;
@@ -111,9 +111,8 @@ const TEXTS: &[&str] = &["cors", "host-whitelist"];
 const LISTS: &[&str] = &["cipher-suites", "log-outputs", "discovery-endpoints"];
 
 /// Reads a file on top of the built-in defaults.
-pub fn load(path: &Path) -> Result<FlagValues, String> {
-    let text = fs::read_to_string(path)
-        .map_err(|error| format!("open {}: {}", path.display(), os_text(&error)))?;
+pub fn load(path: &Path) -> Result<FlagValues, Reason> {
+    let text = fs::read_to_string(path).map_err(|error| Reason::open(path.display(), &error))?;
     read(&text)
 }
 
@@ -135,7 +134,7 @@ fn merge(value: &mut Json) {
     }
 }
 
-fn read(text: &str) -> Result<FlagValues, String> {
+fn read(text: &str) -> Result<FlagValues, Reason> {
     let mut document: Json = serde_yaml_ng::from_str(text)
         .map_err(|error| format!("error converting YAML to JSON: {}", complaint(&error)))?;
     merge(&mut document);
@@ -153,12 +152,12 @@ fn read(text: &str) -> Result<FlagValues, String> {
                 }
             }
         }
-        other => return Err(mismatch(&other, "embed.configYAML", "")),
+        other => return Err(mismatch(&other, "embed.configYAML", "").into()),
     }
     Ok(typed)
 }
 
-fn take(typed: &mut FlagValues, key: &str, value: &Json) -> Result<(), String> {
+fn take(typed: &mut FlagValues, key: &str, value: &Json) -> Result<(), Reason> {
     let name = key.to_lowercase();
     if let Some(section) = SECTIONS.iter().find(|section| section.name == name) {
         return take_section(typed, section, "", value);
@@ -184,13 +183,13 @@ fn take_section(
     section: &Section,
     above: &str,
     value: &Json,
-) -> Result<(), String> {
+) -> Result<(), Reason> {
     let settings = match value {
         Json::Null => return Ok(()),
         Json::Object(settings) => settings,
         _ => {
             let place = format!("configYAML.configJSON.{}{above}", section.name);
-            return Err(mismatch(value, section.kind, &place));
+            return Err(mismatch(value, section.kind, &place).into());
         }
     };
     for (key, value) in settings {
@@ -210,7 +209,7 @@ fn take_section(
         } else if keys.any(|(key, _)| key.starts_with(&below)) {
             take_section(typed, section, &below, value)?;
         } else {
-            return Err(unknown_in(section, &path));
+            return Err(unknown_in(section, &path).into());
         }
     }
     Ok(())
@@ -289,7 +288,7 @@ fn set(
     name: &str,
     place: &str,
     value: &Json,
-) -> Result<(), String> {
+) -> Result<(), Reason> {
     let before = read_as_before(flag.kind(), value);
     let value = before.as_ref().unwrap_or(value);
     let wrong = |kind: &str| mismatch(value, kind, place);
@@ -321,7 +320,7 @@ fn set(
                     .ok_or_else(|| wrong("string"))?,
             )
         }
-        _ if LISTS.contains(&name) => return Err(wrong("[]string")),
+        _ if LISTS.contains(&name) => return Err(wrong("[]string").into()),
         kind => text(name, kind, value.as_str().ok_or_else(|| wrong("string"))?)?,
     };
     typed.put_known(flag, checked);
@@ -329,7 +328,7 @@ fn set(
 }
 
 /// Parses a string setting like its flag, but with the error messages that etcd has for files.
-fn text(name: &str, kind: Kind, given: &str) -> Result<Value, String> {
+fn text(name: &str, kind: Kind, given: &str) -> Result<Value, Reason> {
     match (name, given) {
         ("initial-cluster-state", "") => return Ok(Value::Text("new".into())),
         // As in etcd, the file's `v2-deprecation` is ignored and the default applies. The default in 3.5 was `not-yet`.
@@ -339,11 +338,11 @@ fn text(name: &str, kind: Kind, given: &str) -> Result<Value, String> {
         _ => {}
     }
     flags::parse_value(kind, given).map_err(|reason| match (name, kind) {
-        ("initial-cluster-state", _) => format!("unexpected clusterState {given:?}"),
+        ("initial-cluster-state", _) => reason!("unexpected clusterState {given:?}"),
         ("advertise-client-urls", _) => {
-            format!("unexpected error setting up advertise-peer-urls: {reason}")
+            reason.context("unexpected error setting up advertise-peer-urls")
         }
-        (name, Kind::Urls) => format!("unexpected error setting up {name}: {reason}"),
+        (name, Kind::Urls) => reason.context(format!("unexpected error setting up {name}")),
         _ => reason,
     })
 }
@@ -392,6 +391,10 @@ fn complaint(error: &serde_yaml_ng::Error) -> String {
 mod tests {
     use super::*;
     use crate::config::Config;
+
+    fn read(text: &str) -> Result<FlagValues, String> {
+        super::read(text).map_err(|reason| reason.text)
+    }
 
     #[test]
     fn settings_are_read_by_the_types_of_their_flags() {

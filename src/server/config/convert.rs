@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kv_base::Reason;
 use kv_net::tls;
 use kv_raft::InitialCluster;
 use kv_state::machine::command::Quota;
@@ -17,7 +18,7 @@ use super::{Config, FlagValues, Retention, bootstrap, gates};
 pub(crate) const BCRYPT_COSTS: RangeInclusive<u32> = 4..=31;
 
 /// Converts all flags. Conversions that can fail come first, in the same order as in etcd.
-pub(crate) fn convert(typed: &FlagValues) -> Result<Config, String> {
+pub(crate) fn convert(typed: &FlagValues) -> Result<Config, Reason> {
     let retention = Retention::read(typed)?;
     let traces = traces(typed)?;
     let gates = gates::read(typed)?;

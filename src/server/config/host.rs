@@ -288,7 +288,7 @@ mod tests {
             ),
         ];
         for (line, wanted) in cases {
-            let error = Config::check(&typed(line)).expect_err(line);
+            let error = Config::check(&typed(line)).expect_err(line).text;
             assert!(error.starts_with(wanted), "{line}: {error}");
         }
     }

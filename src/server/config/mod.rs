@@ -36,6 +36,7 @@ use std::ops::Deref;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kv_base::Reason;
 use kv_etcd_files::dirs::Dirs;
 use kv_net::{Settings, Url, tls};
 use kv_raft::InitialCluster;
@@ -96,7 +97,7 @@ impl Deref for Config {
 
 impl Config {
     /// Validates all flags in the same order as etcd, and returns the first error.
-    pub fn check(typed: &FlagValues) -> Result<Config, String> {
+    pub fn check(typed: &FlagValues) -> Result<Config, Reason> {
         check::combinations(typed)?;
         convert::convert(typed)
     }
@@ -183,7 +184,7 @@ pub(crate) mod tests {
             derive_defaults(&mut typed);
             use_default_host(&mut typed, Some("10.0.0.7"));
             let log = logging(&typed).map_err(|refusal| refusal.to_string());
-            log.and_then(|_| Config::check(&typed))
+            log.and_then(|_| Config::check(&typed).map_err(|reason| reason.text))
         };
         for release in ["3.3", "3.4", "3.5", "3.6"] {
             let had = |releases: &str| {

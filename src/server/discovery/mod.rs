@@ -14,7 +14,7 @@ mod v3;
 
 use std::time::Duration;
 
-use kv_base::Fault;
+use kv_base::{Fault, Reason};
 use kv_net::Url;
 use kv_raft::InitialCluster;
 use kv_state::cluster;
@@ -35,18 +35,21 @@ pub(crate) enum Refusal {
     #[error("discovery: cluster is full")]
     Full(String),
     #[error("{0}")]
-    Other(String),
+    Other(#[from] Reason),
 }
 
 impl From<String> for Refusal {
     fn from(reason: String) -> Refusal {
-        Refusal::Other(reason)
+        Refusal::Other(reason.into())
     }
 }
 
 impl Refusal {
     pub(crate) fn into_fault(self) -> Fault {
-        Fault::CannotJoin(self.to_string())
+        match self {
+            Refusal::Other(reason) => Fault::CannotJoin(reason),
+            full => Fault::CannotJoin(full.to_string().into()),
+        }
     }
 }
 
@@ -60,7 +63,7 @@ enum Failure {
 }
 
 impl Failure {
-    fn permanent(reason: impl Into<String>) -> Failure {
+    fn permanent(reason: impl Into<Reason>) -> Failure {
         Failure::Final(Refusal::Other(reason.into()))
     }
 }

@@ -2,6 +2,7 @@
 
 use kv_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kv_api::etcdserverpb::{PutRequest, RangeRequest};
+use kv_base::Reason;
 use kv_client::{Client, Keepalive, Keys};
 use kv_net::{Dialer, tls};
 
@@ -18,13 +19,11 @@ fn transient(error: kv_client::Error) -> Failure {
 }
 
 impl Registry {
-    pub(crate) async fn open(config: &Config) -> Result<Registry, String> {
+    pub(crate) async fn open(config: &Config) -> Result<Registry, Reason> {
+        let (cert, key) = (&config.discovery_cert, &config.discovery_key);
         let (dialer, tls) = Dialer::of_user(tls::Options {
-            cert: config.discovery_cert.clone(),
-            key: config.discovery_key.clone(),
-            trusted_ca: config.discovery_cacert.clone(),
             skip_verify: config.discovery_insecure_skip_tls_verify,
-            ..tls::Options::default()
+            ..tls::Options::from_files(cert, key, &config.discovery_cacert)
         })?;
         let (user, password) = (&config.discovery_user, &config.discovery_password);
         let (user, password) = user.split_once(':').unwrap_or((user, password));

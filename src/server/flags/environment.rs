@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use kv_base::Reason;
 use kv_text::go;
 
 use super::former::FORMER;
@@ -25,7 +26,7 @@ pub(crate) enum Note {
 pub(crate) enum Conflict {
     /// A flag is set both by its variable and on the command line.
     Shadowed(String),
-    Invalid(String),
+    Invalid(Reason),
 }
 
 /// Returns the flags that have a variable. `--host` has none, because scripts set `ETCD_HOST` for clients.
@@ -70,7 +71,7 @@ pub(crate) fn read_environment(
             }
             _ => {
                 let taken = typed.take(flag, value);
-                taken.map_err(|reason| invalid(&name, value, &reason))?;
+                taken.map_err(|reason| invalid(&name, value, reason))?;
                 let value = value.clone();
                 notes.push(Note::Used { name, value });
             }
@@ -86,9 +87,9 @@ pub(crate) fn read_environment(
     Ok(notes)
 }
 
-fn invalid(name: &str, value: &str, reason: &str) -> Conflict {
+fn invalid(name: &str, value: &str, reason: Reason) -> Conflict {
     let quoted = go::quote(value.as_bytes());
-    Conflict::Invalid(format!("invalid value {quoted} for {name}: {reason}"))
+    Conflict::Invalid(reason.context(format!("invalid value {quoted} for {name}")))
 }
 
 #[cfg(test)]

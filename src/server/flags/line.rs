@@ -1,5 +1,6 @@
 //! Parses the command line with the syntax and error messages of Go's `flag` package.
 
+use kv_base::{Reason, reason};
 use kv_cmdline::GoFlag;
 use kv_cmdline::parse::closest;
 use kv_text::go;
@@ -18,9 +19,9 @@ pub enum Request {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// A syntax error. It is printed with the usage, and the exit code is 2.
-    Syntax(String),
+    Syntax(Reason),
     /// An argument that is not a flag. The error is logged, and the exit code is 1.
-    Stray(String),
+    Stray(Reason),
 }
 
 /// Parses the arguments after the program name.
@@ -39,28 +40,28 @@ pub fn parse(args: &[String]) -> Result<Request, Refusal> {
         };
         let name = written.name;
         if name.is_empty() || name.starts_with('-') {
-            return Err(Refusal::Syntax(format!("bad flag syntax: {word}")));
+            return Err(Refusal::Syntax(reason!("bad flag syntax: {word}")));
         }
         let Some(flag) = FoundFlag::find(name).filter(|flag| flag.is_typed()) else {
             if name == "help" || name == "h" {
                 return Ok(Request::Help);
             }
-            return Err(Refusal::Syntax(written.undefined() + &suggestion(name)));
+            let text = written.undefined() + &suggestion(name);
+            return Err(Refusal::Syntax(text.into()));
         };
         let kind = flag.kind();
         let given = written.value(kind == Kind::Bool, &mut rest);
-        let given = given.map_err(Refusal::Syntax)?;
+        let given = given.map_err(|text| Refusal::Syntax(text.into()))?;
         typed.take(flag, given).map_err(|reason| {
             let what = if kind == Kind::Bool { "boolean " } else { "" };
             let link = if kind == Kind::Bool { "" } else { "flag " };
-            Refusal::Syntax(format!(
-                "invalid {what}value {} for {link}-{name}: {reason}",
-                go::quote(given.as_bytes())
-            ))
+            let given = go::quote(given.as_bytes());
+            let context = format!("invalid {what}value {given} for {link}-{name}");
+            Refusal::Syntax(reason.context(context))
         })?;
     }
     match stray {
-        Some(word) => Err(Refusal::Stray(format!("{word:?} is not a valid flag"))),
+        Some(word) => Err(Refusal::Stray(reason!("{word:?} is not a valid flag"))),
         None if typed.version => Ok(Request::Version),
         None => Ok(Request::Run(Box::new(typed))),
     }
@@ -163,9 +164,12 @@ pub(crate) mod tests {
             ),
         ];
         for (line, message) in cases {
+            let cause = message
+                .contains("URL scheme")
+                .then_some(kv_base::LocalCause::UrlScheme);
             assert_eq!(
                 parse(&words(line)).err(),
-                Some(Refusal::Syntax(message.to_string())),
+                Some(Refusal::Syntax(Reason::new(cause, message))),
                 "{line}"
             );
         }
@@ -183,7 +187,7 @@ pub(crate) mod tests {
         for (line, message) in cases {
             assert_eq!(
                 parse(&words(line)).err(),
-                Some(Refusal::Stray(message.to_string())),
+                Some(Refusal::Stray(message.into())),
                 "{line}"
             );
         }

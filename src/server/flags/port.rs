@@ -3,6 +3,8 @@
 //! It is not in the flag table, because `etcd` does not have it, and because it must have no variable: Kubernetes sets
 //! `ETCD_PORT` for a service named etcd.
 
+use kv_base::reason;
+
 use super::{Refusal, Request, parse};
 
 /// Like [`parse`], but also accepts `--port`. Explicit flags override the addresses that it sets.
@@ -25,7 +27,7 @@ pub(crate) fn parse_with_port(
         return parse(&others);
     };
     let Ok(port @ 1..=65534) = port.parse::<u16>() else {
-        return Err(Refusal::Syntax(format!(
+        return Err(Refusal::Syntax(reason!(
             "invalid value {port:?} for flag -port: expected a number from 1 to 65534"
         )));
     };

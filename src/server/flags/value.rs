@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use kv_base::{Reason, reason};
 use kv_net::Url;
 use kv_text as text;
 use kv_text::go;
@@ -84,7 +85,7 @@ from_value! {
 }
 
 /// Parses a value of type `kind`. The error is the text that Go prints after the colon.
-pub(crate) fn parse_value(kind: Kind, given: &str) -> Result<Value, String> {
+pub(crate) fn parse_value(kind: Kind, given: &str) -> Result<Value, Reason> {
     use Kind::*;
     let list = |text: &str| -> Vec<String> {
         if text.is_empty() {
@@ -102,7 +103,7 @@ pub(crate) fn parse_value(kind: Kind, given: &str) -> Result<Value, String> {
             read => {
                 let error = read.err().unwrap_or(NumError::Range);
                 let quoted = go::quote(given.as_bytes());
-                return Err(format!("strconv.ParseUint: parsing {quoted}: {error}"));
+                return Err(reason!("strconv.ParseUint: parsing {quoted}: {error}"));
             }
         },
         Size => Value::Uint(text::parse_size(given)?),
@@ -115,8 +116,8 @@ pub(crate) fn parse_value(kind: Kind, given: &str) -> Result<Value, String> {
         }
         List => Value::List(list(given)),
         Choice(known) if known.contains(&given) => Value::Text(given.to_string()),
-        Choice(["write-only", ..]) => return Err(format!("invalid value {given:?}")),
-        Choice(_) => return Err("invalid value".to_string()),
+        Choice(["write-only", ..]) => return Err(reason!("invalid value {given:?}")),
+        Choice(_) => return Err("invalid value".into()),
         Origins if given == "*" => Value::List(vec!["*".to_string()]),
         Origins if given.is_empty() => Value::List(Vec::new()),
         Origins => {

@@ -1,5 +1,7 @@
 //! Sets flags by their current or former names.
 
+use kv_base::Reason;
+
 use super::former::{FORMER, Former, Now};
 use super::{Flag, FlagValues, Kind, Support, Value, find, parse_value};
 
@@ -50,7 +52,7 @@ impl FlagValues {
     }
 
     /// Parses `given`, and sets a flag by its current or former name.
-    pub(crate) fn take(&mut self, known: FoundFlag, given: &str) -> Result<(), String> {
+    pub(crate) fn take(&mut self, known: FoundFlag, given: &str) -> Result<(), Reason> {
         let given = match known {
             FoundFlag::Flag(flag) if flag.support == Support::Ignored => "true",
             _ => given,

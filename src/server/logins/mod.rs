@@ -7,6 +7,7 @@ mod signing;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use kv_base::Reason;
 use kv_state::auth::tokens;
 
 use self::jwt::Jwt;
@@ -51,7 +52,7 @@ pub(crate) struct Logins {
 
 impl Logins {
     /// Reads the key files of `--auth-token`. Fails if the flag is invalid.
-    pub(crate) fn open(config: &Config) -> Result<Logins, String> {
+    pub(crate) fn open(config: &Config) -> Result<Logins, Reason> {
         Ok(Logins {
             tokens: Tokens::open(&config.auth_token)?,
             passwords: Passwords::new(config.bcrypt_cost),

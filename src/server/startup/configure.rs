@@ -4,7 +4,7 @@
 use std::net::UdpSocket;
 use std::path::Path;
 
-use kv_base::{Fault, os_text};
+use kv_base::{Fault, Reason};
 use kv_cmdline::Voice;
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::raw;
@@ -21,7 +21,7 @@ pub(crate) enum ConfigError {
     Level(String),
     /// The named environment variable sets a flag that is also on the command line.
     Shadowed(String),
-    Flags(String),
+    Flags(Reason),
     /// The data directory does not fit the role of this process.
     DataDir(Fault),
 }
@@ -41,7 +41,7 @@ pub(crate) fn environment() -> Vec<(String, String)> {
 }
 
 /// Logs the command line and returns the error. Use it for errors that occur before the command line is logged.
-fn early(reason: String) -> ConfigError {
+fn early(reason: Reason) -> ConfigError {
     log_command_line();
     ConfigError::Flags(reason)
 }
@@ -72,13 +72,13 @@ pub(crate) fn configure(
     };
     let logging = config::logging(&typed).map_err(|refusal| match refusal {
         LogRefusal::Level(_) => ConfigError::Level(refusal.to_string()),
-        LogRefusal::Flags(reason) => early(reason),
+        LogRefusal::Flags(reason) => early(reason.into()),
     })?;
     let given = &typed.explicit;
     let has_log_flag = given.logger || given.log_outputs || given.log_level || given.log_format;
     let keeps_terminal_log = is_at_terminal && !has_log_flag;
     if !keeps_terminal_log && let Err(error) = telemetry::configure(logging) {
-        return Err(early(os_text(&error)));
+        return Err(early(Reason::os(&error)));
     }
     let checked = Config::check(&typed);
     if checked.is_ok() {

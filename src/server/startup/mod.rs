@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use kv_api::release::VERSION;
-use kv_base::Fault;
+use kv_base::{Fault, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Bound, Url};
 use kv_overload::BUDGET;
@@ -237,16 +237,14 @@ struct Sockets {
 }
 
 impl Sockets {
-    fn bind(config: &Config) -> Result<Sockets, String> {
+    fn bind(config: &Config) -> Result<Sockets, Reason> {
         let files = resource_usage::file_limit();
         if files <= RESERVED_FILES {
-            return Err(format!(
+            return Err(reason!(
                 "file descriptor limit[{files}] of etcd process is too low"
             ));
         }
-        let bind = |urls: &[Url]| {
-            Bound::bind_all(urls, config.reuse_port).map_err(|error| error.to_string())
-        };
+        let bind = |urls: &[Url]| Bound::bind_all(urls, config.reuse_port);
         let urls = |urls: &[Url]| raw(urls.iter().map(Url::to_string).collect::<Vec<_>>());
         info!("listen-peer-urls" = ?urls(&config.listen_peer), "configuring peer listeners");
         let peer = bind(&config.listen_peer)?;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, join_all};
-use kv_base::Fault;
+use kv_base::{Fault, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Bound, Url};
 use kv_raft::Node;
@@ -81,7 +81,7 @@ impl<'a> Network<'a> {
             return Ok(());
         }
         let (old, new) = (own.peer_urls.join(","), urls.join(","));
-        Err(Fault::Misconfigured(format!(
+        Err(Fault::Misconfigured(reason!(
             "the cluster knows this member at {old}, but --host and the TLS flags give {new}. Restore these flags, or \
              first run this against the running cluster:  kv member update {id:x} --peer-urls={new}"
         )))
@@ -103,7 +103,7 @@ impl PeerPort for Network<'_> {
         })
     }
 
-    fn find(&self) -> BoxFuture<'_, Result<KnownMember, String>> {
+    fn find(&self) -> BoxFuture<'_, Result<KnownMember, Reason>> {
         let (config, dialer, callers) = (self.config, &self.tls.dialer, self.callers());
         Box::pin(async move {
             let found = match &self.listed {

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use http::StatusCode;
 use kv_api::snapshot::BLOCK_BYTES;
-use kv_base::Fault;
+use kv_base::{Fault, Reason, reason};
 use kv_net::Url;
 use kv_raft::{InitialCluster, InitialFlags, InitialState, Node, Restore};
 use kv_runtime::blocking::blocking;
 use kv_runtime::clock::{Clock, RealClock};
 use kv_state::machine::founding;
-use kv_state::machine::snapshot::{self, ReadError};
+use kv_state::machine::snapshot;
 use kv_storage::disk::{self, Disk, RealDisk};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
@@ -56,7 +56,9 @@ pub(super) async fn run(config: &Config) -> Result<(), Fault> {
     let done = if !config.recover {
         let (config, file) = (config.clone(), &config.recover_from);
         let restored = blocking(move || restore(&config)).await;
-        restored.or_else(|error| refuse(&format!("{file}: {error}; it must be a complete snapshot in kv's format, and fit on the disk")))
+        let advice = "it must be a complete snapshot in kv's format, and fit on the disk";
+        let explain = |why| format!("cannot recover: {file}: {why}; {advice}");
+        restored.map_err(|reason| Fault::Misconfigured(reason.map(explain)))
     } else if timeout(TIMEOUT, wait_for_directory(config)).await.is_ok() {
         remove_others(config, &tls).await
     } else {
@@ -78,7 +80,7 @@ async fn check_empty(tls: &Tls, url: &Url) -> Result<(), Fault> {
             Err(_) => sleep(INTERVAL).await,
         }
     };
-    Err(Fault::CannotJoin(format!(
+    Err(Fault::CannotJoin(reason!(
         "cannot recover: the member at {url} {reason}; if that data is not needed, start the member without it"
     )))
 }
@@ -93,7 +95,7 @@ async fn remove_others(config: &Config, tls: &Tls) -> Result<(), Fault> {
 }
 
 /// Restores the snapshot, and moves it into place in one step: a waiting member starts as soon as it finds files.
-fn restore(config: &Config) -> Result<(), ReadError> {
+fn restore(config: &Config) -> Result<(), Reason> {
     // Omit the digest after the last block. The records have their own checksums.
     let length = std::fs::metadata(&config.recover_from)?.len() / BLOCK_BYTES * BLOCK_BYTES;
     let open = || File::open(&config.recover_from).map(|file| file.take(length));

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kv_api::error::{ApiError, Error};
-use kv_base::Fault;
+use kv_base::{Fault, reason};
 use kv_net::{Bound, Settings, Url};
 use kv_raft::Node;
 use kv_runtime::notify_init;
@@ -327,6 +327,6 @@ async fn finish(streams: &Tracker, limit: Duration) {
 pub(crate) async fn listener_task(
     task: impl Future<Output = std::io::Result<()>>,
 ) -> Result<(), Fault> {
-    let failed = |error| Fault::NoResource(format!("listener failed: {error}"));
+    let failed = |error| Fault::NoResource(reason!("listener failed: {error}"));
     task.await.map_err(failed)
 }

@@ -26,7 +26,7 @@ pub struct Embedded {
 /// Parses a command line that does not include the program name.
 pub fn configure(words: &[String]) -> Result<Config, String> {
     match flags::parse(words) {
-        Ok(flags::Request::Run(typed)) => Config::check(&typed),
+        Ok(flags::Request::Run(typed)) => Config::check(&typed).map_err(|reason| reason.text),
         _ => Err(format!("{words:?} start no member")),
     }
 }

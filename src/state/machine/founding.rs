@@ -6,7 +6,7 @@
 
 use kv_api::kvpb::Membership;
 use kv_base::tables::{Batch, Table, View};
-use kv_base::{Fault, tables};
+use kv_base::{Fault, reason, tables};
 
 use super::drift::StateHash;
 use super::snapshot::Status;
@@ -66,7 +66,7 @@ pub fn found(
         let sum = sum
             .filter(|sum| *sum <= HIGHEST_FIRST_REVISION)
             .ok_or_else(|| {
-                Fault::Misconfigured(format!("cannot increase revision {revision} by {skipped}: the result is too large; use a smaller --bump-revision"))
+                Fault::Misconfigured(reason!("cannot increase revision {revision} by {skipped}: the result is too large; use a smaller --bump-revision"))
             })?;
         compact::begin_at(&mut batch, sum);
     }

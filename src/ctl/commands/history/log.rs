@@ -68,10 +68,7 @@ impl Log {
         let client = context.client().await?;
         let mut output = Output::open(context, &client).await?;
         if self.author.is_some() && !output.has_origins {
-            return Err(Failure::error(format!(
-                "cannot use --author: {}",
-                history::Error::NoTimes
-            )));
+            return Err(format!("cannot use --author: {}", history::Error::NoTimes).into());
         }
         let filter = Filter {
             author: self.author,

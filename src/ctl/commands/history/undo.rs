@@ -190,9 +190,7 @@ async fn last_change(client: &Client, key: &[u8]) -> Result<i64, Failure> {
     let oldest = found.bounds.oldest;
     match found.versions.first() {
         Some(version) if version.revision > oldest => Ok(version.revision),
-        _ if oldest == 1 => Err(Failure::error(
-            "nothing to undo: this key has never existed",
-        )),
+        _ if oldest == 1 => Err("nothing to undo: this key has never existed".into()),
         _ => Err(Failure::error(format!(
             "nothing to undo: this key has not changed since revision {oldest}, and older history is compacted"
         ))),
@@ -315,11 +313,9 @@ async fn apply(
             "at least "
         };
         let advice = format!("\n  To continue, and skip the keys that have changed:  {again}\n");
-        let message = format!(
-            "undo stopped after {certain}{done} of {}: {error}",
-            counted(total, "key")
-        );
-        Failure::error(message).with_advice(advice)
+        let total = counted(total, "key");
+        let context = format!("undo stopped after {certain}{done} of {total}");
+        Failure::from(error).context(context).with_advice(advice)
     })
 }
 

@@ -34,7 +34,7 @@ pub(super) async fn run(variables: Variables, context: &mut Context) -> Result<(
         .with_required_leader()
         .watch();
     let printer = Printer::new(context)?;
-    let mut lines = lines(context).map_err(Failure::error)?;
+    let mut lines = lines(context)?;
     let mut watches = task::Set::default();
     loop {
         let line = tokio::select! {

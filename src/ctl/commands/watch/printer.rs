@@ -106,7 +106,7 @@ async fn run(command: &[OsString], event: &Event, revision: i64) -> Result<(), F
     let problem = match child {
         Ok(status) if status.success() => return Ok(()),
         Ok(status) => exit_text(status),
-        Err(error) => not_started(&command[0], &error),
+        Err(error) => not_started(&command[0], &error).text,
     };
     let words = command.iter().map(|word| go::quote(word.as_bytes()));
     let words: Vec<String> = words.collect();

@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use kv_base::{Reason, reason};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, IsCa, KeyPair,
@@ -69,13 +70,13 @@ impl ClusterKey {
     }
 
     /// Reads a key file. An error never quotes the file, because errors are logged.
-    pub fn read(path: &str) -> Result<ClusterKey, String> {
+    pub fn read(path: &str) -> Result<ClusterKey, Reason> {
         let bytes = files::read(path)?;
         let text = String::from_utf8_lossy(&bytes);
         let lines = text.split_whitespace().map(Line::parse);
         match lines.collect::<Option<Vec<Line>>>() {
             Some(lines) if !lines.is_empty() => Ok(ClusterKey { lines }),
-            _ => Err(format!(
+            _ => Err(reason!(
                 "{path} is not a cluster key file, or is damaged; copy it from a member, or run `kv cert init` for a new cluster"
             )),
         }
@@ -244,7 +245,7 @@ impl Issuance {
     }
 
     /// Reads the key file, and issues a certificate.
-    pub(crate) fn issue(&self, settings: &Settings) -> Result<Issued, String> {
+    pub(crate) fn issue(&self, settings: &Settings) -> Result<Issued, Reason> {
         let now = settings.now();
         let hosts = self.hosts.iter().map(|host| host.trim_end_matches('.'));
         // The host of a Unix socket is a file name, which may be invalid in a certificate.

@@ -171,7 +171,7 @@ async fn damaged_key_file_is_ignored_and_never_quoted() {
     for damaged in ["", &text[..text.len() - 9], &text.replace("kv1:", "kv2:")] {
         fs::write(&a.file, damaged).unwrap();
         let error = ClusterKey::read(a.file.path().to_str().unwrap()).err();
-        let error = error.expect("a rejection");
+        let error = error.expect("a rejection").text;
         assert!(error.contains("not a cluster key file"), "{error}");
         assert!(!error.contains(&text[10..30]), "{error}");
         assert_connected(&a, &b).await;

@@ -9,7 +9,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kv_base::{Fault, tables};
+use kv_base::{Fault, LocalCause, Reason, tables};
 use kv_storage::disk::Disk;
 use kv_storage::tables::successor;
 use kv_storage::{disk, wal};
@@ -121,7 +121,7 @@ impl Repair {
     }
 
     /// Ends a start that has failed for this `reason`. Returns the message for the operator.
-    pub(crate) fn give_up(&self, reason: String) -> Result<String, Fault> {
+    pub(crate) fn give_up(&self, reason: Reason) -> Result<Reason, Fault> {
         let Some(note) = self.note()? else {
             return Ok(reason);
         };
@@ -129,10 +129,15 @@ impl Repair {
         if note.cause() == DAMAGED && !self.has_begun(&note) {
             self.clear()?;
         }
+        let cause = match note.cause() {
+            REMOVED => Some(LocalCause::Removed),
+            DAMAGED => reason.cause.or(Some(LocalCause::Damaged)),
+            _ => reason.cause,
+        };
         let finding = note.reason;
-        Ok(format!(
-            "{finding}; and the other members cannot replace it: {reason}. {REMEDY}"
-        ))
+        let text =
+            format!("{finding}; and the other members cannot replace it: {reason}. {REMEDY}");
+        Ok(Reason { text, cause })
     }
 
     /// Returns true if files may already have been moved.

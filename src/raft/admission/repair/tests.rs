@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use kv_api::error::ApiError;
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{Greeting, LogId, PeerRequest, PeerResponse, Refusal};
+use kv_base::Reason;
 use kv_runtime::clock::Clock;
 use kv_storage::testing::sim_disk::SimDisk;
 use parking_lot::Mutex;
@@ -59,7 +60,7 @@ impl Others {
         }
     }
 
-    fn find(&self) -> Result<KnownMember, String> {
+    fn find(&self) -> Result<KnownMember, Reason> {
         let has_run = self.registered.lock().has_run;
         Ok(KnownMember {
             own: self.identity(),

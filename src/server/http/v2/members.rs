@@ -113,7 +113,7 @@ fn parse(body: &[u8]) -> Result<Vec<String>, String> {
     }
     urls.sort();
     let wrong = urls.iter().find_map(|url| Url::parse(url).err());
-    wrong.map_or(Ok(urls), Err)
+    wrong.map_or(Ok(urls), |reason| Err(reason.text))
 }
 
 async fn change(member: &Member, id: &str, change: Change, new_id: u64) -> Result<(), HttpError> {

@@ -19,7 +19,7 @@ use std::io;
 pub use export::{Export, Format, Walk};
 pub use import::Import;
 use kv_base::tables::{Batch, Table};
-use kv_base::{Fault, tables};
+use kv_base::{Fault, Reason, tables};
 pub(super) use small::SmallTables;
 
 use crate::mvcc::Store;
@@ -95,6 +95,15 @@ pub enum ReadError {
     Io(#[from] io::Error),
     #[error(transparent)]
     Fault(#[from] Fault),
+}
+
+impl From<ReadError> for Reason {
+    fn from(error: ReadError) -> Reason {
+        match error {
+            ReadError::Io(error) => error.into(),
+            ReadError::Fault(fault) => fault.into(),
+        }
+    }
 }
 
 /// Reads a whole snapshot, without its digest, and passes its records to `keep`.
