@@ -46,24 +46,12 @@ impl Hashkv {
     }
 }
 
-fn cells(hash: &HashKv) -> Vec<String> {
-    vec![
-        hash.hash.to_string(),
-        hash.hash_revision.to_string(),
-        hash.compact_revision.to_string(),
-    ]
-}
-
 /// The output of `hashkv`.
 struct Output(HashKv);
 
 impl Render for Output {
     fn formats(&self) -> &'static [Format] {
         &[Format::Simple, Format::Json, Format::Fields, Format::Table]
-    }
-
-    fn simple(&self, page: &mut Page) {
-        page.line(cells(&self.0).join(", "));
     }
 
     fn json(&self, _: JsonStyle) -> Value {
@@ -83,7 +71,11 @@ impl Render for Output {
     fn table(&self) -> Grid {
         Grid {
             heading: &["HASH", "HASH REVISION", "COMPACT REVISION"],
-            rows: vec![cells(&self.0)],
+            rows: vec![vec![
+                self.0.hash.to_string(),
+                self.0.hash_revision.to_string(),
+                self.0.compact_revision.to_string(),
+            ]],
         }
     }
 }

@@ -66,26 +66,12 @@ fn status(words: &[OsString], globals: &Globals) -> Result<(), Failure> {
     super::print(&Output(status?), globals)
 }
 
-fn cells(status: &Status) -> Vec<String> {
-    vec![
-        format!("{:x}", status.hash),
-        status.revision.to_string(),
-        status.total_keys.to_string(),
-        human_size(status.size),
-        status.version.clone(),
-    ]
-}
-
 /// The output of `snapshot status`.
 struct Output(Status);
 
 impl Render for Output {
     fn formats(&self) -> &'static [Format] {
         &[Format::Simple, Format::Json, Format::Fields, Format::Table]
-    }
-
-    fn simple(&self, page: &mut Page) {
-        page.line(cells(&self.0).join(", "));
     }
 
     fn json(&self, _: JsonStyle) -> Value {
@@ -109,7 +95,13 @@ impl Render for Output {
     fn table(&self) -> Grid {
         Grid {
             heading: &["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"],
-            rows: vec![cells(&self.0)],
+            rows: vec![vec![
+                format!("{:x}", self.0.hash),
+                self.0.revision.to_string(),
+                self.0.total_keys.to_string(),
+                human_size(self.0.size),
+                self.0.version.clone(),
+            ]],
         }
     }
 }
