@@ -117,6 +117,7 @@ def refuse_to_recover_a_healthy_cluster(node):
         for words in ".member=", ".archive=":
             output = node.fails(command(words))
             assert "has data" in output, output
+        follow(node, "kubectl logs")
 
 
 def refuse_to_recover_beside_a_silent_volume(node):
@@ -194,7 +195,8 @@ def refuse_an_empty_cluster_and_restore_a_point_in_time(node):
     node.run("kubectl delete pvc -l app=kv")
     assert "its volumes are gone" in node.fails(command("helm install", IMAGE=guide.IMAGE))
     node.run("kubectl delete configmap kv-bootstrap")
-    output = node.fails("helm install kv packaging/chart -f values.yaml --set recover=null")
+    node.fails("helm install kv packaging/chart -f values.yaml --set recover=null")
+    output = follow(node, "kubectl logs")
     assert "the archive has a backup" in output, output
     uninstall(node)
     follow(node, ".archive=", upgrade="install", latest=moment, **{"--reuse-values": "-f values.yaml"})

@@ -96,11 +96,12 @@ metadata:
   namespace: {{ $namespace }}
   annotations:
     helm.sh/hook: pre-install,pre-upgrade
-    # A remaining pod could start late, and would block the deletion of its claim.
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
+    # A remaining pod blocks the deletion of its claim. It stays only if it has an init container, whose log Helm omits.
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded{{ if not $readsArchive }},hook-failed{{ end }}
     helm.sh/hook-output-log-policy: hook-failed
 spec:
   backoffLimit: 0
+  ttlSecondsAfterFinished: 600
   template:
     spec:
       restartPolicy: Never
