@@ -91,7 +91,7 @@ fn copy(from: &Path, to: &Path) {
 #[ignore = "writes a source tree with all injected bugs to target/injected-bugs: make test-long SUITE=injected-bugs"]
 fn inject_into_a_copy() {
     let to = Path::new("target/injected-bugs");
-    for name in [".cargo", "packaging", "proto", "src", "tests"] {
+    for name in [".cargo", "man", "packaging", "proto", "src", "tests"] {
         copy(Path::new(name), &to.join(name));
     }
     for name in ["Cargo.toml", "Cargo.lock", "README.md"] {
