@@ -56,11 +56,11 @@ impl Cluster {
         let dir = TempDir::new("follow");
         let mut server = Server::prepare(dir.path(), &[flags, &["--bcrypt-cost=4"]].concat());
         if let Some(etcd) = etcd {
-            // Run the real etcd through a shell that drops the first two words, `kv server`.
+            // Run the real etcd through a shell that drops the first three words, `kv server --threads=N`.
             let words = [
                 "sh",
                 "-c",
-                r#"shift 2; exec "$0" "$@""#,
+                r#"shift 3; exec "$0" "$@""#,
                 etcd.to_str().unwrap(),
             ];
             server = server.behind(words.map(String::from).into());

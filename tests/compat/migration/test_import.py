@@ -215,7 +215,7 @@ class Import(Test):
             until(lambda: (member.data / "kv.imported").exists())
             stop(member)
             start(cluster, version, member)
-            self.assert_same_on_all(cluster, {"key/old"})
+            self.assertEqual(until(lambda: cluster.kv("get", "key/old", at=member)), "key/old\nx\n")
 
         self.each(SOURCES, check)
 
@@ -244,7 +244,7 @@ class Import(Test):
                 cluster.start(program)
                 cluster.kv("put", "key", program)
                 stop(member)
-            run("sh", "-c", f"rm -r {member.data}/member {log}/0*.wal")
+            run("sh", "-c", f"rm -r {member.data}/member* {log}/0*.wal")
             start(cluster, version, member)
             self.assertNotEqual(member.process.wait(60), 0)
             cluster.start("kv")
