@@ -13,6 +13,7 @@ use tonic::Status;
 use super::client::Client;
 use super::linearizability::Outcome;
 use super::model::{Body, Compare, Keys, Kv, Refusal, Request, Response, Txn};
+use super::run::VIOLATIONS;
 
 /// Makes one call. With `serializable`, a read may return the member's stale local data.
 pub async fn call(client: &Client, request: &Request, ttl: i64, serializable: bool) -> Outcome {
@@ -116,7 +117,10 @@ fn kvs(kvs: &[KeyValue]) -> Body {
 }
 
 fn deleted(reply: &DeleteRangeResponse) -> Body {
-    assert_eq!(reply.deleted, reply.prev_kvs.len() as i64);
+    assert!(
+        reply.deleted == reply.prev_kvs.len() as i64,
+        "{VIOLATIONS} a deletion has miscounted its keys: {reply:?}"
+    );
     Body::Deleted(reply.prev_kvs.iter().map(read_kv).collect())
 }
 
