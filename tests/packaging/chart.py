@@ -81,13 +81,15 @@ def namespace(claims=0, pods=False, record=None):
 RUNNING = namespace(claims=3, pods=True, record=0)
 
 
-def render(values, existing=None):
+def render(values, existing=None, version=VERSIONS[0]):
     """Returns the text of all manifests. Without the `existing` objects of a namespace, this is `helm template`."""
     with tempfile.TemporaryDirectory() as copy:
         shutil.copytree(CHART, copy, dirs_exist_ok=True)
         template = pathlib.Path(copy, "templates/bootstrap.yaml")
         for kind, found in (existing or {}).items():
             template.write_text(re.sub(rf'lookup \S+ "{kind}" [^}}]*', f"fromJson `{json.dumps(found)}` ", template.read_text()))
+        template = pathlib.Path(copy, "templates/members.yaml")
+        template.write_text(template.read_text().replace(".Capabilities.KubeVersion.Version", f'"{version}"'))
         with helm_python.Chart.load(copy) as chart:
             rendered = chart.render(values=values, name="kv", namespace="default")
     return "\n---\n".join(text.strip() for name, text in sorted(rendered.items()) if name.endswith(".yaml") and text.strip())
@@ -121,8 +123,8 @@ def check_schemas():
     schemas = pathlib.Path(kubernetes_validate.__file__).parent / f"kubernetes-json-schema/v{VERSIONS[-1]}.0-local-strict"
     types = json.loads((schemas / "_definitions.json").read_text())["$defs"]
     for values in CASES:
-        for document in yaml.safe_load_all(render(values, RUNNING if "recover" in values else namespace())):
-            for version in VERSIONS:
+        for version in VERSIONS:
+            for document in yaml.safe_load_all(render(values, RUNNING if "recover" in values else namespace(), version)):
                 kubernetes_validate.validate(document, version, strict=True)
     for document in yaml.safe_load_all(render(PLAIN_VALUES)):
         name = next(name for name in types if name.endswith("." + document["apiVersion"].split("/")[-1] + "." + document["kind"]))

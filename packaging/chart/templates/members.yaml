@@ -126,6 +126,11 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
+          {{- if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}
+          # The Service still sends new connections here for a moment. They would time out if the pod were already gone.
+          lifecycle:
+            preStop: {sleep: {seconds: 3}}
+          {{- end }}
           # The metrics port has no TLS, so the probes need no certificate.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
