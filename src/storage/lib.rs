@@ -5,6 +5,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
+mod bit_flip;
 mod catalog;
 pub mod checkpoint;
 pub mod disk;

@@ -5,6 +5,7 @@
 //! Invariants:
 //! - No file of the data directory changes.
 //! - A key whose newest record is known to be damaged is deleted. Its older value does not return.
+//! - A flipped bit in a record is corrected only if two checksums confirm it.
 //! - The history ends at the last damaged record, so a watcher of the restored member misses no change silently.
 //! - The report says that nothing is lost only if the log and all listed records are intact.
 
@@ -145,15 +146,19 @@ impl Losses {
                 let Record { at, kv, .. } = Record::parse(&key, bytes.clone())?;
                 (at, kv, Some(bytes))
             }
-            Salvaged::Damaged(None, _) => {
+            Salvaged::Unknown => {
                 self.gap += 1;
                 return Ok(batch);
             }
-            Salvaged::Damaged(Some(key), bytes) => (
-                record::parse_key(&key)?,
-                record::metadata(bytes).unwrap_or_default(),
-                None,
-            ),
+            Salvaged::Damaged(key, bytes, corrected) => {
+                match (record::metadata(bytes), corrected) {
+                    // The metadata has its own checksum, which confirms the correction. A value has no second checksum.
+                    (None, Some(bytes)) if record::metadata(bytes.clone()).is_some() => {
+                        return self.copy(Salvaged::Intact(key, bytes));
+                    }
+                    (kv, _) => (record::parse_key(&key)?, kv.unwrap_or_default(), None),
+                }
+            }
         };
         // Segments overlap after an interrupted rewrite.
         if at <= self.last {

@@ -18,19 +18,31 @@ fn member(setup: &str) -> Fixture {
     member
 }
 
-/// Overwrites the last occurrence of `text` in each file with this extension.
-fn overwrite(member: &Fixture, extension: &str, text: &str) {
+/// Changes each file with this extension.
+fn damage(member: &Fixture, extension: &str, change: impl Fn(&mut [u8])) {
     let mut files = files_below(&member.servers[0].data_dir());
     files.retain(|path| path.extension() == Some(extension.as_ref()));
     assert!(!files.is_empty());
     for path in files {
         let mut bytes = fs::read(&path).expect("a readable file");
-        let at = bytes
-            .windows(text.len())
-            .rposition(|part| part == text.as_bytes());
-        bytes[at.expect("the text is stored")..][..text.len()].fill(b'#');
+        change(&mut bytes);
         fs::write(path, bytes).expect("a writable file");
     }
+}
+
+fn last_position(bytes: &[u8], text: &str) -> usize {
+    let at = bytes
+        .windows(text.len())
+        .rposition(|part| part == text.as_bytes());
+    at.expect("the text is stored")
+}
+
+/// Overwrites the last occurrence of `text` in each file with this extension.
+fn overwrite(member: &Fixture, extension: &str, text: &str) {
+    damage(member, extension, |bytes| {
+        let at = last_position(bytes, text);
+        bytes[at..][..text.len()].fill(b'#');
+    });
 }
 
 #[track_caller]
@@ -116,6 +128,38 @@ fn write_that_depends_on_a_lost_record_gets_no_other_result() {
     overwrite(&member, "segment", "colour");
     assert_report(&mut member, &["Lost: "]);
     assert_eq!(member.sh("kv get colour --min-mod-rev=5").1, "");
+}
+
+/// Flips a bit that prevents a start, while a deletion and a put are only in the log.
+fn check_flip_costs_nothing(place: impl Fn(&[u8]) -> usize) {
+    let mut member = member("true");
+    let snap = "m0/data/member/snap";
+    member.check(&[(&format!("cp -a {snap} flushed"), 0, "")]);
+    member.servers[0].restart();
+    member.check(&[("kv del leased && kv put shape round", 0, "OK")]);
+    member.servers[0].kill();
+    member.check(&[(&format!("rm -r {snap} && mv flushed {snap}"), 0, "")]);
+    damage(&member, "segment", |bytes| bytes[place(bytes)] ^= 0x80);
+    assert_report(&mut member, &["Nothing is lost"]);
+    assert_eq!(
+        member.sh("kv get '' --prefix").1,
+        "colour\nnewer\nshape\nround\n"
+    );
+}
+
+#[test]
+#[ignore = "full set: slow"]
+fn flipped_bit_in_a_key_costs_no_write() {
+    check_flip_costs_nothing(|bytes| last_position(bytes, "colour"));
+}
+
+#[test]
+#[ignore = "full set: slow"]
+fn flipped_bit_in_the_directory_of_a_block_costs_no_write() {
+    // The number of records, and the end of the first value.
+    for offset in [0, 16] {
+        check_flip_costs_nothing(|_| offset);
+    }
 }
 
 #[test]

@@ -11,7 +11,8 @@ use kv_base::tables::{Batch, Result, Table};
 
 use super::files::{JOURNAL, SEGMENT, SPARE, decode_blocks, path_of};
 use super::journal::{Rows, intact_start};
-use super::segment::{Key, entries, verified_count};
+use super::segment::{Key, MAX_DIRECTORY_BYTES, entries, verified_count};
+use crate::bit_flip::{correct_by_syndrome, correct_by_trial};
 use crate::disk::{Disk, RealDisk, read_remains};
 use crate::tables::successor;
 
@@ -27,8 +28,10 @@ pub struct Remains {
 /// A record in a segment.
 pub enum Salvaged {
     Intact(Key, Bytes),
-    /// The key is known if the directory of the block is intact. The bytes are not verified.
-    Damaged(Option<Key>, Bytes),
+    /// The stored bytes, and bytes that differ in one bit and match the checksum. Such a match can be an accident.
+    Damaged(Key, Bytes, Option<Bytes>),
+    /// The record and the directory of its block are both damaged.
+    Unknown,
 }
 
 type Visit<'a> = &'a mut dyn FnMut(Salvaged) -> Result<()>;
@@ -79,13 +82,17 @@ impl Remains {
         let mut segments = Vec::from_iter(decode_blocks(&self.rows));
         segments.sort_by_key(|(_, blocks)| blocks.first().map(|block| block.first));
         for (number, blocks) in segments {
-            let file = read_remains(&path_of(&self.db, number, SEGMENT))?;
+            let mut file = read_remains(&path_of(&self.db, number, SEGMENT))?;
             for block in blocks {
                 // In a lost block, it is unknown which records are deleted.
                 let bytes = file
-                    .get(block.offset as usize..)
+                    .get_mut(block.offset as usize..)
                     .filter(|_| !block.is_lost());
-                visit_block(bytes.unwrap_or_default(), block.live, visit)?;
+                visit_block(
+                    bytes.map_or(&[], with_corrected_directory),
+                    block.live,
+                    visit,
+                )?;
             }
         }
         Ok(())
@@ -106,7 +113,7 @@ impl Remains {
                 rest = rest.get(end.max(1)..).unwrap_or_default();
             }
             if !rest.is_empty() {
-                visit(Salvaged::Damaged(None, Bytes::new()))?;
+                visit(Salvaged::Unknown)?;
             }
         }
         Ok(())
@@ -123,6 +130,15 @@ fn files_of(db: &Path, kinds: &[&str]) -> Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
+/// Corrects a single flipped bit in the directory of a block. The records still have to match their own checksums.
+fn with_corrected_directory(block: &mut [u8]) -> &[u8] {
+    if verified_count(block).is_none() {
+        let end = MAX_DIRECTORY_BYTES.min(block.len());
+        correct_by_trial(&mut block[..end], |start| verified_count(start).is_some());
+    }
+    block
+}
+
 /// Visits the records that have a bit in `live`. Returns the end of the last one.
 fn visit_block(block: &[u8], live: u64, visit: Visit<'_>) -> Result<usize> {
     let (count, mut end) = (verified_count(block), 0);
@@ -131,8 +147,11 @@ fn visit_block(block: &[u8], live: u64, visit: Visit<'_>) -> Result<usize> {
         let value = Bytes::copy_from_slice(block.get(entry.value.clone()).unwrap_or_default());
         visit(if entry.is_intact(block) {
             Salvaged::Intact(entry.key, value)
+        } else if count.is_some() {
+            let corrected = correct_by_syndrome(&value, entry.syndrome(&value));
+            Salvaged::Damaged(entry.key, value, corrected.map(Bytes::from))
         } else {
-            Salvaged::Damaged(count.and(Some(entry.key)), value)
+            Salvaged::Unknown
         })?;
     }
     Ok(end)

@@ -31,6 +31,8 @@ pub(super) const ENTRY_BYTES: usize = KEY_BYTES + 8;
 /// The bytes of a directory without records.
 const DIRECTORY_BYTES: usize = 8;
 
+pub(super) const MAX_DIRECTORY_BYTES: usize = DIRECTORY_BYTES + BLOCK_RECORDS * ENTRY_BYTES;
+
 /// A block is larger than this only if it has a single record.
 const BLOCK_BYTES: usize = 8 << 10;
 
@@ -95,7 +97,12 @@ pub(super) struct Entry {
 impl Entry {
     pub(super) fn is_intact(&self, block: &[u8]) -> bool {
         let value = block.get(self.value.clone());
-        value.is_some_and(|value| checksum(&self.key, value) == self.checksum)
+        value.is_some_and(|value| self.syndrome(value) == 0)
+    }
+
+    /// The bits in which the checksum of `value` differs from the stored one.
+    pub(super) fn syndrome(&self, value: &[u8]) -> u32 {
+        checksum(&self.key, value) ^ self.checksum
     }
 }
 
@@ -172,8 +179,7 @@ impl Segment {
 
     /// Deletes the records of a block that have one of the sorted `keys`.
     pub(super) fn delete(&mut self, block: usize, keys: &[Key]) -> Result<()> {
-        let directory = DIRECTORY_BYTES + BLOCK_RECORDS * ENTRY_BYTES;
-        let read = self.read_start(block, directory);
+        let read = self.read_start(block, MAX_DIRECTORY_BYTES);
         let (_, entries) = self.mark_if_lost(block, read)?;
         for entry in entries {
             if keys.binary_search(&entry.key).is_ok() {

@@ -9,6 +9,7 @@ use kv_base::tables::Result;
 use super::record::{Record, SECTOR, Sector, classify};
 use super::segment::parse_name;
 use super::{Entry, recover};
+use crate::bit_flip::correct_by_trial;
 use crate::disk::{Disk, RealDisk, read_remains};
 
 /// Returns the entries from the index `first` on, up to any damage. Also returns true if the log is known to end there.
@@ -45,13 +46,7 @@ fn corrected(mut segment: Vec<u8>) -> Vec<u8> {
     let is_corrupt = |sector: &[u8], index| classify(sector, index) == Sector::Corrupt;
     let mut sectors = segment.chunks_exact_mut(SECTOR).zip(0..);
     if let Some((sector, index)) = sectors.find(|(sector, index)| is_corrupt(sector, *index)) {
-        for bit in 0..8 * SECTOR {
-            sector[bit / 8] ^= 1 << (bit % 8);
-            if !is_corrupt(sector, index) {
-                break;
-            }
-            sector[bit / 8] ^= 1 << (bit % 8);
-        }
+        correct_by_trial(sector, |sector| !is_corrupt(sector, index));
     }
     segment
 }
