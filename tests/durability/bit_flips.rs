@@ -168,15 +168,26 @@ fn kinds(dir: &Path) -> BTreeMap<String, Vec<PathBuf>> {
     kinds
 }
 
-/// Flips one bit in a random file of a random kind, not in the zeros at its end. Returns the kind.
+/// Returns an offset before the zeros at the end of a file. Half of the offsets are near a key, because the headers and
+/// directories there are small, and their damage costs most.
+fn random_offset(bytes: &[u8]) -> usize {
+    let end = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) + 1;
+    let offset = fastrand::usize(..end);
+    let key = bytes[..offset].windows(4).rposition(|part| part == b"key/");
+    match (key, fastrand::bool()) {
+        (Some(key), true) => fastrand::usize(key.saturating_sub(80)..end.min(key + 24)),
+        _ => offset,
+    }
+}
+
+/// Flips one bit in a random file of a random kind. Returns the kind.
 fn flip(dir: &Path) -> String {
     let kinds = kinds(dir);
     let kind = fastrand::usize(..kinds.len());
     let (kind, files) = kinds.into_iter().nth(kind).expect("a kind of file");
     let path = &files[fastrand::usize(..files.len())];
     let bytes = fs::read(path).expect("a readable file");
-    let end = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) + 1;
-    let (offset, bit) = (fastrand::usize(..end), fastrand::u8(..8));
+    let (offset, bit) = (random_offset(&bytes), fastrand::u8(..8));
     let file = fs::File::options().write(true).open(path);
     let file = file.expect("a file to damage");
     file.write_all_at(&[bytes[offset] ^ 1 << bit], offset as u64)
