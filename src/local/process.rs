@@ -76,10 +76,13 @@ pub(crate) fn check(program: &Path, flags: &[OsString]) -> Result<(), String> {
     let mut command = Command::new(program);
     let output = command.args(["server", "--version"]).args(flags).output();
     let output = output.map_err(|error| format!("{}: {error}", program.display()))?;
-    let complaint = String::from_utf8_lossy(&output.stderr)
-        .lines()
-        .find_map(LogLine::complaint);
-    complaint.map_or(Ok(()), Err)
+    // Keep all lines, because the server prints its advice below the error.
+    let printed = String::from_utf8_lossy(&output.stderr);
+    let lines = Vec::from_iter(printed.lines().filter_map(LogLine::complaint));
+    lines.is_empty().then_some(()).ok_or(lines.join(
+        "
+",
+    ))
 }
 
 /// Starts a member. Also returns a pipe with its standard output and standard error.

@@ -245,3 +245,10 @@ fn invalid_commands_fail_early_with_a_one_line_error() {
     drop(up);
     refused(dir.path(), "up", &["--members=3"], "--fresh");
 }
+
+#[test]
+fn invalid_server_flag_gets_the_advice_of_the_server() {
+    let dir = TempDir::new("local-advice");
+    let text = output_of(dir.path(), "up", &["--", "--cors=x"]);
+    assert!(text.contains("Write the address with its scheme"), "{text}");
+}
