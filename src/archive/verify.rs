@@ -31,15 +31,19 @@ pub(super) struct Verify {
 
 impl Verify {
     pub(super) async fn run(self) -> std::result::Result<(), Failure> {
-        Ok(verify(&self.location.open()?, self.chain.as_deref()).await?)
+        verify(&self.location.open()?, self.chain.as_deref()).await
     }
 }
 
 /// Tests the chain `id` or all chains, and prints those that pass.
-pub(super) async fn verify(archive: &Archive, id: Option<&str>) -> Result<()> {
+pub(super) async fn verify(
+    archive: &Archive,
+    id: Option<&str>,
+) -> std::result::Result<(), Failure> {
     let catalog = Catalog::read(&archive.bucket).await?;
     let broken = catalog.broken.iter().filter(|_| id.is_none());
     let mut problems: Vec<String> = broken.map(|(_, reason)| reason.clone()).collect();
+    let mut cause = None;
     for chain in catalog.select(id)? {
         let next = comparable(archive, &catalog, chain);
         match test(archive, chain, next).await {
@@ -52,13 +56,16 @@ pub(super) async fn verify(archive: &Archive, id: Option<&str>) -> Result<()> {
                     next.id
                 ))
             )),
-            Err(error) => problems.push(error.to_string()),
+            Err(error) => {
+                problems.push(error.to_string());
+                cause = cause.or(Failure::from(error).cause);
+            }
         }
     }
     if problems.is_empty() {
         Ok(())
     } else {
-        Err(Error::Failed(problems.join("\n")))
+        Err(Failure::caused(cause, problems.join("\n")))
     }
 }
 

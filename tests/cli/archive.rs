@@ -39,9 +39,12 @@ fn lost_member_is_restored_to_an_archived_revision() {
 fn doctor_compares_the_archive_and_no_restore_reuses_a_revision() {
     let mut cluster = Fixture::new(1);
     let archive = "kv archive run backups 2>log & until grep -qs passed log; do sleep 0.1; done; kill $!; wait";
+    // In a user namespace, the permissions also apply to root.
+    let verify = "mkdir -m500 locked; TMPDIR=locked unshare -U kv archive verify backups";
     let doctor = "kv doctor --archive=backups";
     cluster.check(&[
         (archive, 0, ""),
+        (verify, 1, "This user has no access"),
         (doctor, 0, "is up to date"),
         ("kv put a 1", 0, "OK"),
         (doctor, 0, "has not reached the cluster's revision 2"),
