@@ -279,11 +279,12 @@ impl Follower {
         };
         let response = self.target.slow().maintenance().follow(request).await;
         match response {
-            Err(error) if error.is(ApiError::TooManyRequests) => Err(Stop::retry(format!(
-                "{}: {} (if this continues, raise --memory-limit on the destination's members)",
-                self.target,
-                ApiError::TooManyRequests
-            ))),
+            Err(error) if error.is(ApiError::TooManyRequests) => {
+                let advice =
+                    " (if this continues, raise --memory-limit on the destination's members)";
+                let failure = Failure::from(error).context(&self.target);
+                Err(Stop::Retry(failure.map(|text| text + advice)))
+            }
             response => self.target.check(response).map(drop),
         }
     }
