@@ -86,7 +86,7 @@ impl Model {
     }
 
     fn save(&self, revision: i64, is_for_etcd: bool, path: &Path) {
-        let (tables, mut batch) = (Memory::new(), Batch::default());
+        let (tables, mut batch) = (Memory::default(), Batch::default());
         let mut replay = Replay::new(&tables, &Status::default()).unwrap();
         for entry in self.between(1, revision) {
             let changes = FollowChanges {
@@ -191,7 +191,7 @@ impl Fixture {
         );
         assert!(moment.revision + bump > LAST);
         database.check_digest().unwrap();
-        let tables = Memory::new();
+        let tables = Memory::default();
         let read = database.read::<Error>(&indicatif::ProgressBar::hidden(), &mut |batch| {
             tables.commit(&batch);
             Ok(())

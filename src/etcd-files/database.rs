@@ -317,7 +317,7 @@ impl Database {
 
     /// Returns kv's tables without keys and members.
     pub fn small_tables(&self) -> Memory {
-        let small = Memory::new();
+        let small = Memory::default();
         small.commit(&self.small);
         small
     }
@@ -402,7 +402,7 @@ struct History {
 
 impl History {
     fn new(compacted: i64) -> History {
-        let mut index = Index::new();
+        let mut index = Index::default();
         index.begin_at(compacted);
         History {
             compacted,

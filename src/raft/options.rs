@@ -126,7 +126,7 @@ impl Environment {
     /// Uses the real clock and disk. A fatal fault exits the process.
     pub fn real(connect: Arc<dyn Connect>) -> Environment {
         Environment {
-            clock: Arc::new(RealClock::new()),
+            clock: Arc::new(RealClock::default()),
             disk: Arc::new(RealDisk),
             connect,
             fatal: Fatal::exit(),

@@ -16,17 +16,11 @@ pub struct RealClock {
     start: Instant,
 }
 
-impl RealClock {
-    pub fn new() -> RealClock {
+impl Default for RealClock {
+    fn default() -> RealClock {
         RealClock {
             start: Instant::now(),
         }
-    }
-}
-
-impl Default for RealClock {
-    fn default() -> RealClock {
-        RealClock::new()
     }
 }
 

@@ -10,7 +10,7 @@
 //! use kv_base::tables::Memory;
 //! use kv_state::machine::{Command, Context, Machine, Options, command};
 //!
-//! let (tables, options) = (Memory::new(), Options::default());
+//! let (tables, options) = (Memory::default(), Options::default());
 //! let mut machine = Machine::restore(&tables, &options)?;
 //!
 //! let put = PutRequest { key: "color".into(), value: "blue".into(), ..Default::default() };

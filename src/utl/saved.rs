@@ -81,7 +81,7 @@ impl Saved {
 
     /// Verifies the snapshot, and returns a read-only view of its tables.
     pub(crate) fn view(&self) -> Result<(SequentialView<'_>, Status), ReadError> {
-        let small = Memory::new();
+        let small = Memory::default();
         let status = snapshot::read(&mut self.stream(), &mut |mut records: Batch| {
             records
                 .writes
@@ -94,7 +94,8 @@ impl Saved {
 
     /// Reads the revisions table from the file.
     fn records(&self) -> Records<'_> {
-        let (mut stream, mut import, mut ahead) = (self.stream(), Import::new(), VecDeque::new());
+        let (mut stream, mut import, mut ahead) =
+            (self.stream(), Import::default(), VecDeque::new());
         let mut piece = vec![0; PIECE_BYTES];
         let mut next = move || {
             while ahead.is_empty() {

@@ -175,7 +175,7 @@ fn the_client_chooses_the_format_of_a_snapshot_before_the_server() {
 
 /// Applies `commands` without reclaiming anything, and returns the database for etcd.
 fn exported(commands: impl IntoIterator<Item = Command>) -> Vec<u8> {
-    let view = Memory::new();
+    let view = Memory::default();
     let mut machine = Machine::restore(&view, &Default::default()).expect("empty tables");
     let membership = Membership {
         configs: vec![membership::Config { voters: vec![1] }],

@@ -864,7 +864,7 @@ fn cluster_continues_etcds_log(roles: [&str; 3]) {
     let state_hash = |server: &Server| {
         let path = server.log_path().with_file_name("snapshot");
         ctl(server, &["snapshot", "save", &path.to_string_lossy()]);
-        let mut import = kv_state::machine::snapshot::Import::new();
+        let mut import = kv_state::machine::snapshot::Import::default();
         let bytes = fs::read(path).expect("a snapshot");
         import.push(&bytes[..bytes.len() - 32]).expect("valid");
         import

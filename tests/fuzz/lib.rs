@@ -53,7 +53,7 @@ pub static SNAPSHOT: LazyLock<Vec<u8>> =
     LazyLock::new(|| without_checksums(std::fs::read("snapshot.db").unwrap()));
 
 pub fn records(snapshot: &[u8]) -> Result<Batch> {
-    let mut import = Import::new();
+    let mut import = Import::default();
     let batch = import.push(snapshot)?;
     import.finish().map(|_| batch)
 }

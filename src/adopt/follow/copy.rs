@@ -76,7 +76,7 @@ impl Snapshot {
     }
 
     async fn head(&mut self) -> Result<Head> {
-        let (tables, mut has_v2) = (Memory::new(), false);
+        let (tables, mut has_v2) = (Memory::default(), false);
         while self.held.is_empty()
             && let Some(mut batch) = self.batch().await?
         {

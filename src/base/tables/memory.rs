@@ -13,10 +13,6 @@ pub struct Memory {
 }
 
 impl Memory {
-    pub fn new() -> Memory {
-        Memory::default()
-    }
-
     pub fn commit(&self, batch: &Batch) {
         let mut tables = self.tables.write();
         for write in &batch.writes {

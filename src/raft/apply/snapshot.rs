@@ -88,7 +88,7 @@ impl Installer {
         Ok(Receiver {
             successor: Successor::create(self.disk.clone(), &self.dir)?,
             installer: self.clone(),
-            import: Import::new(),
+            import: Import::default(),
             offset: 0,
             flushed: 0,
             start: Instant::now(),

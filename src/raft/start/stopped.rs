@@ -85,7 +85,7 @@ impl StoppedMember {
         )?;
         let view = Overlay {
             stored: tables,
-            memory: Memory::new(),
+            memory: Memory::default(),
         };
         let next = |machine: &Machine| machine.applied().map_or(0, |applied| applied.index + 1);
         while next(&machine) <= self.last.index {

@@ -126,7 +126,7 @@ pub fn environment() -> (Environment, FatalErrors) {
     let reasons = FatalErrors::default();
     let reported = reasons.clone();
     let environment = Environment {
-        clock: Arc::new(RealClock::new()),
+        clock: Arc::new(RealClock::default()),
         disk: Arc::new(RealDisk),
         connect: Arc::new(Alone),
         fatal: Fatal::new(move |fault| reported.lock().push(fault.to_string())),

@@ -152,7 +152,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_urgent_compaction_cancels_a_snapshot_at_the_next_check() {
-        let tables = Memory::new();
+        let tables = Memory::default();
         let machine = Machine::restore(&tables, &Default::default()).expect("no tables");
         let mut export = Export::begin(&machine);
         while !export.measure(&tables).expect("readable") {}

@@ -100,7 +100,7 @@ fn restore(config: &Config) -> Result<(), Reason> {
     let length = std::fs::metadata(&config.recover_from)?.len() / BLOCK_BYTES * BLOCK_BYTES;
     let open = || File::open(&config.recover_from).map(|file| file.take(length));
     let status = snapshot::read(&mut open()?, &mut |_| Ok(()))?;
-    let revision = founding::unused_revision(status.revision, RealClock::new().wall_ms());
+    let revision = founding::unused_revision(status.revision, RealClock::default().wall_ms());
     let (name, urls) = (&config.name, &config.advertise_peer);
     let members = Vec::from_iter(urls.iter().map(|url| format!("{name}={url}")));
     let unfinished = config.data_dir.join(DIRECTORY).join("data");

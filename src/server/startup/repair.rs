@@ -90,7 +90,7 @@ pub(crate) fn restart_after(fault: &Fault) {
     }
     if let Err(error) = member
         .files
-        .report_damage(fault, RealClock::new().wall_ms())
+        .report_damage(fault, RealClock::default().wall_ms())
     {
         return error!(error = %error, "cannot begin a repair. {REMEDY}");
     }

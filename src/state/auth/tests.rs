@@ -38,7 +38,7 @@ fn restore(tables: &Memory) -> Auth {
 
 impl Bench {
     fn new() -> Bench {
-        let tables = Memory::new();
+        let tables = Memory::default();
         let auth = restore(&tables);
         Bench { auth, tables }
     }

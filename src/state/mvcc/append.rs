@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn value_of_a_partly_compacted_revision_is_found_in_the_same_entry() {
-        let mut store = Store::restore(&Memory::new(), 0).unwrap();
+        let mut store = Store::restore(&Memory::default(), 0).unwrap();
         let rows = [("a", 7, 1, 7, 1), ("b", 7, 1000, 7, 1), ("c", 8, 0, 8, 1)];
         let (batch, changes) = (&mut Batch::default(), changes(&rows, 10));
         store.append(batch, &changes, &Origin::default()).unwrap();
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn value_of_a_whole_revision_is_found_without_comparing_keys() {
-        let mut store = Store::restore(&Memory::new(), 0).unwrap();
+        let mut store = Store::restore(&Memory::default(), 0).unwrap();
         let rows = [("a", 2, 0, 2, 1), ("b", 2, 1, 2, 1), ("c", 3, 0, 3, 1)];
         let (batch, changes) = (&mut Batch::default(), changes(&rows, 0));
         store.append(batch, &changes, &Origin::default()).unwrap();
@@ -192,7 +192,7 @@ mod tests {
             (&[], i64::MAX, None),
         ];
         for (rows, compacted, revision) in cases {
-            let (tables, mut batch) = (Memory::new(), Batch::default());
+            let (tables, mut batch) = (Memory::default(), Batch::default());
             let mut store = Store::restore(&tables, 0).unwrap();
             let mut append = |changes| store.append(&mut batch, &changes, &Origin::default());
             append(changes(&[("a", 7, 1, 3, 4)], 10)).unwrap();

@@ -331,7 +331,7 @@ mod tests {
 
     /// Changes the key `k` once for each origin, starting at revision 2.
     fn history(origins: &[Origin], compacted: i64) -> (Store, Memory) {
-        let tables = Memory::new();
+        let tables = Memory::default();
         let mut store = Store::restore(&tables, 0).expect("an empty store");
         let mut batch = Batch::default();
         for origin in origins {

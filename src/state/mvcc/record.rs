@@ -493,7 +493,7 @@ mod tests {
     #[test]
     fn pages_come_in_order_and_damage_ends_them() {
         const LAST: i64 = 20_000;
-        let (tables, mut batch) = (Memory::new(), Batch::default());
+        let (tables, mut batch) = (Memory::default(), Batch::default());
         let mut encoder = Encoder::new(&Origin::default());
         for main in 1..=LAST {
             let at = Revision { main, sub: 0 };
@@ -518,7 +518,7 @@ mod tests {
     fn pages_are_bounded_in_bytes_after_short_records() {
         const SHORT: i64 = 2000;
         const LONG: i64 = 50;
-        let (tables, mut batch) = (Memory::new(), Batch::default());
+        let (tables, mut batch) = (Memory::default(), Batch::default());
         let encoder = Encoder::new(&Origin::default());
         for main in 1..=SHORT + LONG {
             let at = Revision { main, sub: 0 };

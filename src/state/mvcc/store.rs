@@ -113,7 +113,7 @@ impl Store {
         visit: &mut dyn FnMut(&KeyValue),
     ) -> tables::Result<Store> {
         let mut compactor = Compactor::restore(view)?;
-        let (mut index, mut records, mut upto) = (Index::new(), 0, 0);
+        let (mut index, mut records, mut upto) = (Index::default(), 0, 0);
         if let Some(mut loaded) = loaded {
             loaded.take_leases(|_, _| {});
             (index, records, upto) = (loaded.index, loaded.records, loaded.revision);

@@ -19,7 +19,7 @@ impl World {
     fn new() -> World {
         World {
             store: Store::default(),
-            engine: Memory::new(),
+            engine: Memory::default(),
             now_ms: 1_000_000_000_000,
         }
     }

@@ -119,7 +119,7 @@ fn contents(view: &dyn View) -> Result<Vec<Vec<Pair>>> {
 
 /// The contents after the entries up to `last`.
 fn expected(seed: u64, last: u64) -> Vec<Vec<Pair>> {
-    let model = Memory::new();
+    let model = Memory::default();
     (1..=last).for_each(|index| model.commit(&entry(seed, index)));
     contents(&model).unwrap()
 }
@@ -163,7 +163,11 @@ fn without_threads(test: impl FnOnce()) {
 fn reads_return_what_a_map_returns() {
     let seed = test_seed();
     for options in [eager(), lazy()] {
-        let (random, disk, model) = (&mut Rng::with_seed(seed), SimDisk::new(seed), Memory::new());
+        let (random, disk, model) = (
+            &mut Rng::with_seed(seed),
+            SimDisk::new(seed),
+            Memory::default(),
+        );
         let mut tables = open(&disk, options.clone());
         for index in 1..600 {
             model.commit(&entry(seed, index));

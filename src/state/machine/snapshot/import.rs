@@ -30,10 +30,6 @@ pub struct Import {
 }
 
 impl Import {
-    pub fn new() -> Import {
-        Import::default()
-    }
-
     /// Adds the next bytes. Returns the records that are now complete, as writes to empty tables.
     pub fn push(&mut self, bytes: &[u8]) -> tables::Result<Batch> {
         self.buffer.extend_from_slice(bytes);

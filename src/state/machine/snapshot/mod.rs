@@ -119,7 +119,7 @@ pub fn try_read<E: From<Fault> + From<io::Error>>(
     source: &mut dyn io::Read,
     keep: &mut dyn FnMut(Batch) -> Result<(), E>,
 ) -> Result<Status, E> {
-    let mut import = Import::new();
+    let mut import = Import::default();
     let mut piece = vec![0; STEP_BYTES];
     loop {
         match source.read(&mut piece)? {

@@ -44,7 +44,7 @@ fn pairs(tables: &Memory, table: Table) -> Vec<Pair> {
 }
 
 fn copy(tables: &Memory) -> Memory {
-    let copy = Memory::new();
+    let copy = Memory::default();
     let mut batch = Batch::default();
     for table in Table::ALL {
         for (key, value) in pairs(tables, table) {
@@ -71,7 +71,7 @@ fn reclaim(machine: &mut Machine, tables: &Memory) {
 
 impl Run {
     fn new(seed: u64, keys: usize) -> Run {
-        let tables = Memory::new();
+        let tables = Memory::default();
         Run {
             seed,
             random: fastrand::Rng::with_seed(seed),
@@ -80,7 +80,7 @@ impl Run {
             tables,
             in_progress: None,
             published: None,
-            flushed: Memory::new(),
+            flushed: Memory::default(),
             flushes: 0,
         }
     }

@@ -93,15 +93,9 @@ pub struct Index<const N: usize = 64> {
     compacted: i64,
 }
 
-impl Index {
-    pub fn new() -> Index {
-        Index::with_nodes()
-    }
-}
-
 impl Default for Index {
     fn default() -> Index {
-        Index::new()
+        Index::with_nodes()
     }
 }
 

@@ -25,7 +25,7 @@ impl Bench {
 
     /// Like [`Bench::new`], with a value cache of `bytes`.
     pub(crate) fn caching(bytes: usize, keys: usize) -> Bench {
-        let tables = Memory::new();
+        let tables = Memory::default();
         let store = Store::restore(&tables, bytes).expect("an empty store");
         let mut bench = Bench { tables, store };
         bench.put_all(keys, b"old");

@@ -88,7 +88,7 @@ type Printed = Result<String, Error>;
 
 impl Fixture {
     fn new() -> Fixture {
-        let tables = Memory::new();
+        let tables = Memory::default();
         let store = Store::restore(&tables, CACHE_BYTES).expect("an empty store");
         Fixture {
             tables,

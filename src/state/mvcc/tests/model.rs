@@ -416,7 +416,7 @@ struct Member {
 
 impl Member {
     fn new() -> Member {
-        let tables = Memory::new();
+        let tables = Memory::default();
         Member {
             store: Store::restore(&tables, 16 << 10).expect("an empty store"),
             tables,
@@ -924,7 +924,7 @@ impl Run {
 }
 
 fn copy(tables: &Memory) -> Memory {
-    let copy = Memory::new();
+    let copy = Memory::default();
     for table in [Table::Meta, Table::Revisions] {
         let mut batch = kv_base::tables::Batch::default();
         let pairs = tables.scan(table, b"", None, usize::MAX);

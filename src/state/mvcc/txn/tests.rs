@@ -108,7 +108,7 @@ fn ranges_of_a_log_entry_copy_few_values_before_they_are_read() {
 #[test]
 fn cached_values_are_returned_by_the_transaction_that_replaces_them() {
     let mut bench = Bench::caching(1 << 20, 2);
-    bench.tables = Memory::new();
+    bench.tables = Memory::default();
     let key = |number: usize| format!("{number:06}").into_bytes();
     let request = txn(vec![
         operation(Request::RequestRange(RangeRequest {
@@ -240,7 +240,7 @@ fn damage_that_only_the_reply_needs_fails_only_the_reply() {
     ];
     for (request, left) in cases {
         let mut bench = Bench::new(3);
-        bench.tables = Memory::new();
+        bench.tables = Memory::default();
         apply(&mut bench, &txn(vec![operation(request)]));
         assert_eq!(bench.store.live_keys(), left);
         let mut range = bench.store.take_ranges().pop().expect("a range");
@@ -284,7 +284,7 @@ fn damage_is_found_in_both_branches() {
         with(vec![lease], vec![], vec![]),
     ];
     for request in depends {
-        let mut values = store.values(&stored(&request)).load(&Memory::new());
+        let mut values = store.values(&stored(&request)).load(&Memory::default());
         let damage = values.take_error();
         assert!(
             matches!(damage, Some(Error::Fault(fault)) if fault.is_damage()),
@@ -313,7 +313,7 @@ fn a_read_only_transaction_begins_again_after_a_snapshot() {
     };
     let values = bench.store.values(&stored(&request));
     bench.exchange();
-    let values = values.load(&Memory::new());
+    let values = values.load(&Memory::default());
     let begun = bench.store.read_txn(&request, true, values);
     assert!(begun.expect("this is no error").is_none());
 }

@@ -437,7 +437,7 @@ impl Cluster {
     fn new(count: usize, in_order: bool) -> Cluster {
         let mut cluster = Cluster {
             random: Rng::with_seed(count as u64),
-            tree: Index::new(),
+            tree: Index::default(),
             keys: Cluster::keys(count, in_order),
             now: 1,
         };
@@ -567,7 +567,7 @@ fn replaying_compacted_revisions_takes_no_memory_in_logs() {
     }
     cluster.tree.check(cluster.now);
     cluster.compact();
-    let mut restored = Index::new();
+    let mut restored = Index::default();
     assert!(restored.compact(cluster.now, 1, &mut Vec::new()));
     for (index, key) in cluster.keys.iter().enumerate() {
         let (version, _) = cluster.tree.get(key).expect("all are live");
@@ -581,7 +581,7 @@ fn replaying_compacted_revisions_takes_no_memory_in_logs() {
 
 #[test]
 fn hot_key_costs_its_history_and_frees_it_in_slices() {
-    let mut tree = Index::new();
+    let mut tree = Index::default();
     let writes = 50_000;
     for main in 1..=writes {
         let (made, _) = tree.put(b"hot", at(main), Handle::new(main as u64));
@@ -605,7 +605,7 @@ fn hot_key_costs_its_history_and_frees_it_in_slices() {
 
 #[test]
 fn a_split_does_not_replay_a_long_history() {
-    let mut tree = Index::new();
+    let mut tree = Index::default();
     let now = 4 * REPLAY_LIMIT as i64;
     for main in (1..now).step_by(2) {
         tree.put(b"a", at(main), Handle::BARE);
@@ -631,7 +631,7 @@ fn a_split_does_not_replay_a_long_history() {
 
 #[test]
 fn versions_beyond_32_bits_are_kept() {
-    let mut tree = Index::new();
+    let mut tree = Index::default();
     let last = Version {
         modified: at(1 << 50),
         created: 3,
@@ -725,7 +725,7 @@ fn figures() {
             ControlFlow::Continue(())
         });
         stored.sort();
-        let mut restored = Index::new();
+        let mut restored = Index::default();
         restored.compact(now, 1, &mut Vec::new());
         measure("restore", stored.len(), |index| {
             let (version, key) = &stored[index];
@@ -817,7 +817,7 @@ fn a_range_deletion_equals_the_deletion_of_each_key() {
 
 #[test]
 fn memory_of_a_deletion_depends_only_on_its_own_keys() {
-    let mut index = Index::new();
+    let mut index = Index::default();
     let (short, all) = (KeyRange::new(&[1], &[2]), KeyRange::new(&[1], &[3]));
     index.put(&[1; 64], at(2), Handle::BARE);
     assert_eq!(index.deletion_bytes(&all), 512);
