@@ -60,8 +60,8 @@ impl Wake for Resume {
 /// No stream has the ID 0.
 const NONE_SELECTED: (i64, u64) = (0, 0);
 
-impl Backlog {
-    pub(crate) fn new() -> Backlog {
+impl Default for Backlog {
+    fn default() -> Backlog {
         let (resume, resumed) = mpsc::unbounded_channel();
         Backlog {
             queues: HashMap::new(),
@@ -73,7 +73,9 @@ impl Backlog {
             resumed,
         }
     }
+}
 
+impl Backlog {
     /// Adds an unsynced watcher. Returns false if it is already queued.
     pub(crate) fn insert(&mut self, id: usize, watcher: &Watcher) -> bool {
         let (stream, outbox) = (watcher.stream, &watcher.outbox);

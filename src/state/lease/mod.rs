@@ -75,7 +75,7 @@ pub enum Renewal {
     NotPrimary,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Lease {
     ttl: i64,
     /// The lease's remaining TTL in seconds at its last checkpoint; 0 if it has no checkpoint.
@@ -174,11 +174,7 @@ impl Lessor {
             generation,
             ttl,
             remaining,
-            keys: 0,
-            deletion_bytes: 0,
-            deadline: None,
-            checkpoint_at: None,
-            checkpoint_under_way: false,
+            ..Lease::default()
         };
         self.leases.insert(id, lease);
     }

@@ -72,6 +72,7 @@ struct Job {
 }
 
 /// The progress of compactions.
+#[derive(Default)]
 pub(super) struct Compactor {
     pub(super) compacted: i64,
     finished: i64,
@@ -113,13 +114,8 @@ impl Compactor {
             compacted,
             finished,
             reclaimed: finished,
-            pending_deletes: BinaryHeap::new(),
-            written: 0,
             jobs: unfinished.into_iter().collect(),
-            hashes: VecDeque::new(),
-            answers: VecDeque::new(),
-            pins: Arc::default(),
-            checkpoint: None,
+            ..Compactor::default()
         })
     }
 

@@ -97,6 +97,7 @@ fn set_state(streams: &mut HashMap<u64, Stream>, watcher: &mut Watcher, state: S
     }
 }
 
+#[derive(Default)]
 pub(crate) struct Core {
     identity: ResponseHeader,
     fragment_bytes: usize,
@@ -127,15 +128,7 @@ impl Core {
             identity,
             fragment_bytes,
             tip,
-            watchers: Slab::new(),
-            prev_kvs: 0,
-            incomplete: Vec::new(),
-            streams: HashMap::new(),
-            matching: Matching::default(),
-            behind: Backlog::new(),
-            served: None,
-            compacted: 0,
-            pairs: 0,
+            ..Core::default()
         }
     }
 
