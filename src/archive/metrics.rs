@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
-use std::time::Duration;
 
 use http::{HeaderValue, Request, Response, StatusCode};
 use kv_base::Reason;
@@ -39,13 +38,9 @@ impl Metrics {
             return Err(invalid("the archiver serves no TLS; use http".into()));
         }
         let settings = Settings {
-            max_concurrent_streams: u32::MAX,
-            keepalive_interval: Duration::ZERO,
-            keepalive_timeout: Duration::ZERO,
             http1: true,
-            http2: false,
-            tls: None,
             is_essential: true,
+            ..Settings::default()
         };
         let mut listeners = task::Set::default();
         for bound in Bound::bind_all(&urls, false)? {

@@ -95,7 +95,7 @@ impl<S: Service> DynService for S {
 }
 
 /// Connection settings, shared by all listeners of a kind.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Settings {
     pub max_concurrent_streams: u32,
     pub keepalive_interval: Duration,

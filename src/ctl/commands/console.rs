@@ -58,13 +58,8 @@ impl Console {
         ));
         let console = Arc::new(kv_console::Console::new(token, config, client, self.write));
         let settings = kv_net::Settings {
-            is_essential: false,
-            max_concurrent_streams: 0,
-            keepalive_interval: Duration::ZERO,
-            keepalive_timeout: Duration::ZERO,
             http1: true,
-            http2: false,
-            tls: None,
+            ..Default::default()
         };
         tokio::select! {
             served = kv_net::serve(bound, console.clone(), settings, CancellationToken::new()) => {
