@@ -17,6 +17,7 @@ use std::path::Path;
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::{digest, hkdf, hmac, rand};
 use kv_base::Reason;
+use kv_text::hex;
 use zeroize::Zeroizing;
 
 use super::{Error, Result};
@@ -191,8 +192,4 @@ pub(super) fn sha256(mut input: impl Read) -> io::Result<String> {
 /// Returns a checksum that also changes if the object is renamed.
 pub(super) fn checksum(name: &str, bytes: &[u8]) -> String {
     sha256(name.as_bytes().chain(bytes)).expect("memory can be read")
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -118,8 +118,7 @@ impl Revoked {
     /// Returns the serial number of `certificate` in hex if the certificate is revoked, and `None` otherwise.
     pub(crate) fn find(&self, certificate: &X509Certificate<'_>) -> Option<String> {
         let serial = strip_zeros(certificate.raw_serial());
-        let hex = || serial.iter().map(|byte| format!("{byte:02x}")).collect();
-        self.0.contains(&serial).then(hex)
+        self.0.contains(&serial).then(|| kv_text::hex(&serial))
     }
 }
 

@@ -70,14 +70,8 @@ fn issuer_key(certificate: &X509Certificate<'_>) -> String {
                 ParsedExtension::AuthorityKeyIdentifier(issuer) => issuer.key_identifier.as_ref(),
                 _ => None,
             });
-    let hex = |bytes: &[u8]| {
-        bytes
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect::<String>()
-    };
     key.map_or(String::new(), |key| {
         let first = &key.0[..key.0.len().min(4)];
-        format!(" (key {})", hex(first))
+        format!(" (key {})", kv_text::hex(first))
     })
 }

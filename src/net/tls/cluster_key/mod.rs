@@ -186,7 +186,7 @@ impl Line {
         let mut params = CertificateParams::default();
         // TLS libraries find an issuer by its name, so each key needs its own.
         let id = params.key_identifier(key);
-        let id = String::from_iter(id[..8].iter().map(|byte| format!("{byte:02x}")));
+        let id = kv_text::hex(&id[..8]);
         let name = format!("kv {role} CA {id}");
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, name);
