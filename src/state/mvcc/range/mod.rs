@@ -54,10 +54,10 @@ pub fn check(request: &RangeRequest) -> Result<(), ApiError> {
     if request.key.is_empty() {
         return Err(ApiError::EmptyKey);
     }
-    match (order_of(request), target_of(request)) {
-        (Some(_), Some(_)) => Ok(()),
-        _ => Err(ApiError::InvalidSortOption),
+    if !SortOrder::is_valid(request.sort_order) || !SortTarget::is_valid(request.sort_target) {
+        return Err(ApiError::InvalidSortOption);
     }
+    Ok(())
 }
 
 /// Validates a RangeStream request. Its pages are in key order, so it allows no sorting and no revision filters.
@@ -70,14 +70,6 @@ pub fn check_stream(request: &RangeRequest) -> Result<(), Error> {
         return Err(Unlisted::FilteredStream.into());
     }
     Ok(())
-}
-
-fn order_of(request: &RangeRequest) -> Option<SortOrder> {
-    SortOrder::try_from(request.sort_order).ok()
-}
-
-fn target_of(request: &RangeRequest) -> Option<SortTarget> {
-    SortTarget::try_from(request.sort_target).ok()
 }
 
 /// Returns true if the request explicitly asks for another order than ascending keys.
