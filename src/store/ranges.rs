@@ -75,7 +75,7 @@ impl RangeStream {
     ) -> Result<(Encoded, Charge, Option<RangeStream>), Error> {
         tokio::task::yield_now().await;
         self.memory.wait(self.most).await?;
-        while self.store.node.machine().step_stream(&mut self.chunks)? {
+        while self.chunks.step(&self.store.node.machine().store)? {
             tokio::task::yield_now().await;
         }
         let (store, missing) = (self.store.clone(), self.chunks.missing());
@@ -276,7 +276,7 @@ impl Store {
             if scan.has_steps() {
                 memory.account().next_step().await;
             }
-            let more = self.node.machine().step_range(&mut scan)?;
+            let more = scan.step(&self.node.machine().store)?;
             let needed = response_memory(scan.keys(), scan.bytes());
             let keys = scan.max_keys().filter(|_| more).unwrap_or(scan.keys());
             let expected = extrapolate(needed, scan.keys(), keys);

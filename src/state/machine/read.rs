@@ -18,15 +18,10 @@ use crate::mvcc::origin::Changes;
 use crate::mvcc::{Chunks, RangeScan, Values, txn};
 
 impl Machine {
-    /// Begins a Range. Continue with [`Machine::step_range`].
+    /// Begins a Range. Continue with [`RangeScan::step`].
     pub fn range(&self, who: &Who, request: &RangeRequest) -> Result<RangeScan, ApiError> {
         self.check_range(who, request)?;
         RangeScan::start(&self.store, request)
-    }
-
-    /// Continues a Range by reading its next keys from the index. Returns true if there may be more.
-    pub fn step_range(&self, scan: &mut RangeScan) -> Result<bool, ApiError> {
-        scan.step(&self.store)
     }
 
     /// Begins a RangeStream with chunks of about `max_bytes`.
@@ -38,11 +33,6 @@ impl Machine {
     ) -> Result<Chunks, ApiError> {
         self.check_range(who, request)?;
         Chunks::start(&self.store, request, max_bytes)
-    }
-
-    /// Continues a RangeStream by reading keys for its next chunk from the index. Returns true if there may be more.
-    pub fn step_stream(&self, chunks: &mut Chunks) -> Result<bool, ApiError> {
-        chunks.step(&self.store)
     }
 
     /// Begins a read-only transaction. Continue with [`Store::compare`](crate::mvcc::Store::compare) for each comparison,

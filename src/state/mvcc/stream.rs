@@ -86,7 +86,7 @@ impl Chunks {
 
     /// Finds keys for the next chunk. Returns true if it needs another step. Fails if the revision of the read was
     /// compacted.
-    pub(crate) fn step(&mut self, store: &Store) -> Result<bool, ApiError> {
+    pub fn step(&mut self, store: &Store) -> Result<bool, ApiError> {
         let scan = match &mut self.scan {
             Some(scan) => scan,
             none => none.insert(RangeScan::start(store, &self.request)?),
