@@ -151,7 +151,7 @@ fn ask(name: &str, what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
         (true, _) => return Vec::new(),
     }
     let dir = cursor.flags.get("dir").and_then(|values| values.last());
-    let dir = dir.map_or(kv_local::default_dir(), Path::new);
+    let dir = dir.map_or(Path::new(kv_local::DEFAULT_DIR), Path::new);
     let names = kv_local::names(dir)
         .into_iter()
         .map(|name| Candidate::new(name, ""));

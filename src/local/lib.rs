@@ -21,7 +21,8 @@ use control::{Action, MemberState, Request, State};
 use kv_cmdline::{Failure, Voice, driver, help};
 use tokio::time::Instant;
 
-const DEFAULT_DIR: &str = "local.etcd";
+/// The default of `--dir`.
+pub const DEFAULT_DIR: &str = "local.etcd";
 
 /// How long to wait for a member to start or stop, or for a leader to be elected.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -69,11 +70,6 @@ pub fn command() -> clap::Command {
 pub fn names(dir: &Path) -> Vec<String> {
     let members = home::known(dir).unwrap_or_default().into_iter();
     members.map(|member| member.name).collect()
-}
-
-/// Returns the default of `--dir`.
-pub fn default_dir() -> &'static Path {
-    Path::new(DEFAULT_DIR)
 }
 
 /// Runs the program. `args` are the arguments after its name.
