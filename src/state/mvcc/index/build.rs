@@ -19,14 +19,8 @@ pub(crate) struct Builder<const N: usize = 64> {
     longest_key: usize,
 }
 
-impl Default for Builder {
-    fn default() -> Builder {
-        Builder::with_nodes()
-    }
-}
-
-impl<const N: usize> Builder<N> {
-    pub(super) fn with_nodes() -> Builder<N> {
+impl<const N: usize> Default for Builder<N> {
+    fn default() -> Builder<N> {
         Builder {
             keys: Keys::default(),
             entries: Vec::with_capacity(N),
@@ -37,7 +31,9 @@ impl<const N: usize> Builder<N> {
             longest_key: 0,
         }
     }
+}
 
+impl<const N: usize> Builder<N> {
     /// Adds a version. Returns false and changes nothing if it is out of order or its numbers are out of range.
     #[must_use]
     pub(crate) fn push(&mut self, key: &[u8], version: Version) -> bool {

@@ -238,7 +238,7 @@ impl<const N: usize> Pair<N> {
             self.random.i64(self.compacted..=self.now),
             self.random.usize(1..50),
         );
-        let (mut builder, mut from, mut all) = (Builder::with_nodes(), Vec::new(), false);
+        let (mut builder, mut from, mut all) = (Builder::default(), Vec::new(), false);
         while !all {
             let mut taken = 0;
             all = true;
