@@ -124,23 +124,20 @@ impl<'a> Replayer<'a> {
             self.read += 1;
             bar.inc(1);
         };
-        bar.finish_and_clear();
         Ok(is_reached)
     }
 
     /// Writes a snapshot of the current keys to a temporary file. Returns the file, the moment and the number of keys.
     pub(super) async fn save(&self, is_for_etcd: bool) -> Result<(PathBuf, Moment, u64)> {
         let path = self.scratch.join("restored");
-        let bar = progress::time(Voice::Own, "writing the snapshot".into());
+        let _bar = progress::time(Voice::Own, "writing the snapshot".into());
         let saved = self.with(move |state| {
             state.compact()?;
             let machine = state.replay.machine();
             write_snapshot(machine, &state.tables, is_for_etcd, &path)?;
             Ok((path, state.applied, machine.store.live_keys()))
         });
-        let saved = saved.await;
-        bar.finish_and_clear();
-        saved
+        saved.await
     }
 
     /// Fails unless both have the same keys, with the same values, revisions, versions and leases.
@@ -149,7 +146,7 @@ impl<'a> Replayer<'a> {
             other.state.clone(),
             [self.chain.id.clone(), other.chain.id.clone()],
         );
-        let bar = progress::time(Voice::Own, "comparing the keys".into());
+        let _bar = progress::time(Voice::Own, "comparing the keys".into());
         let compared = self.with(move |ours| {
             let mut theirs = theirs.lock();
             ours.compact()?;
@@ -163,9 +160,7 @@ impl<'a> Replayer<'a> {
                 ids[0], ids[1], kv.mod_revision
             )))
         });
-        let compared = compared.await;
-        bar.finish_and_clear();
-        compared
+        compared.await
     }
 
     async fn with<T: Send + 'static>(
@@ -206,7 +201,6 @@ impl State {
         let status = database.read::<Error>(&bar, &mut |batch| Ok(tables.load(batch)?))?;
         fs::remove_file(snapshot)?;
         let replay = Replay::new(&tables, &status)?;
-        bar.finish_and_clear();
         if replay.machine().store.revision() != base.revision {
             return Err(Error::damaged(
                 &path,

@@ -81,11 +81,10 @@ impl Base {
     pub(super) async fn upload(&self, bucket: &Bucket) -> Result<Writer> {
         let id = &self.plan.id;
         let bar = progress::bytes(Voice::Own, "uploading", self.file.metadata()?.len());
-        let uploaded = bucket
+        bucket
             .upload(&format!("{id}/{BASE}"), &self.file, &bar)
-            .await;
+            .await?;
         bar.finish_and_clear();
-        uploaded?;
         let path = format!("{id}/{MANIFEST}");
         let manifest = catalog::to_json(&path, &self.manifest);
         bucket.put(&path, manifest.clone()).await?;

@@ -93,6 +93,7 @@ pub fn style(line: &str) -> ProgressStyle {
     style.progress_chars("=> ")
 }
 
+/// A bar clears its line when it is dropped. Call `finish_and_clear` to print something before that.
 fn begin(voice: Voice, style: ProgressStyle, bar: ProgressBar) -> ProgressBar {
     if !is_shown(voice) {
         return ProgressBar::hidden();

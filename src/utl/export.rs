@@ -86,9 +86,8 @@ impl Export {
             )));
         }
         let bar = progress::time(globals.voice, format!("reading {}", self.data_dir));
-        let loaded = member.load();
+        let (machine, view, bytes) = member.load()?;
         bar.finish_and_clear();
-        let (machine, view, bytes) = loaded?;
         if machine.cluster.members().len() > 1 && self.log_end.is_empty() {
             return Err(Failure::error(
                 "cannot export yet: another member may have a newer log; run --dry-run on each stopped member, choose \

@@ -187,9 +187,8 @@ impl Restore {
         log_step("restoring snapshot");
         let database = Database::open(path, globals.timeout)?;
         if !self.skip_hash_check {
-            let bar = progress::time(globals.voice, "checking the SHA-256".into());
+            let _bar = progress::time(globals.voice, "checking the SHA-256".into());
             database.check_digest()?;
-            bar.finish_and_clear();
         }
         // Verify the whole snapshot before writing anything.
         let size = path.metadata().map_or(0, |file| file.len());

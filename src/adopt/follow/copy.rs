@@ -146,7 +146,6 @@ pub async fn save(source: &Side, path: &Path) -> Result<()> {
         bar.inc(part.blob.len() as u64);
         bar.set_length(bar.position() + part.remaining_bytes);
     }
-    bar.finish_and_clear();
     Ok(())
 }
 

@@ -40,12 +40,11 @@ impl Compaction {
         let (client, before) = long_call::prepare(&context.client().await?, context).await;
         let (kv, is_shown) = (client.kv(), before.is_some());
         let bar = progress::time(context.voice, "compacting".into());
-        let result = tokio::select! {
-            result = kv.compact(request) => result,
+        tokio::select! {
+            result = kv.compact(request) => result?,
             never = show_freed(&client, before, &bar) => match never {},
         };
         bar.finish_and_clear();
-        result?;
         context.line(format_args!("compacted revision {revision}"))?;
         if context.voice == Voice::Own
             && let Ok(left) = client.revision_at(RevisionAtRequest::default()).await

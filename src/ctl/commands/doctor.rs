@@ -40,12 +40,11 @@ impl Doctor {
             finding.fix = Vec::from_iter(lines).join("\n");
         }
         if let Some(url) = &self.archive {
-            let bar = progress::time(context.voice, "comparing the archive".into());
+            let _bar = progress::time(context.voice, "comparing the archive".into());
             findings.push((
                 "archive",
                 kv_doctor::examine_archive(url, &cluster, &config).await,
             ));
-            bar.finish_and_clear();
             findings.sort_by_key(|(_, finding)| finding.level);
         }
         let report = Report {

@@ -42,9 +42,8 @@ impl Lock {
         let session = stop.unless(Session::open(&client, ttl)).await?;
         let waiting = format!("waiting for the lock {}", name.to_string_lossy());
         let bar = progress::time(context.voice, waiting);
-        let acquired = stop.acquire(session, name.as_bytes(), b"").await;
+        let (mut session, turn, own) = stop.acquire(session, name.as_bytes(), b"").await?;
         bar.finish_and_clear();
-        let (mut session, turn, own) = acquired?;
         if own.kvs.is_empty() {
             return Err(Failure::error("mutex: session is expired"));
         }

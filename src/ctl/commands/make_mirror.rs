@@ -186,7 +186,6 @@ impl Mirror {
                 bar.inc(1);
             }
             if !next_page(&mut request, &page) {
-                bar.finish_and_clear();
                 return Ok(request.revision);
             }
         }

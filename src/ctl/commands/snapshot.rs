@@ -189,7 +189,6 @@ impl Part {
             let response = responses.next().await;
             let response = response.map_err(call_failed)?;
             let Some(response) = response else {
-                bar.finish_and_clear();
                 return Ok((self, version));
             };
             if version.is_empty() {
