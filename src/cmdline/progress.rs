@@ -29,11 +29,6 @@ pub fn bytes(voice: Voice, doing: &'static str, total: u64) -> ProgressBar {
     })
 }
 
-/// Returns a progress bar for `total` keys.
-pub fn keys(voice: Voice, doing: &'static str, total: u64) -> ProgressBar {
-    count(voice, doing, total, "keys")
-}
-
 /// Returns a progress bar for `total` items. `unit` is their name in the plural.
 pub fn count(voice: Voice, doing: &'static str, total: u64, unit: &'static str) -> ProgressBar {
     bar(voice, doing, total, move |done, total, rate| {

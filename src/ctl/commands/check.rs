@@ -371,7 +371,7 @@ fn put(prefix: &[u8]) -> PutRequest {
 /// That of etcdctl has `keys_per_step`, so that it can count seconds.
 fn bar(voice: Voice, total: u64, keys_per_step: u64) -> (ProgressBar, u64) {
     if voice == Voice::Own {
-        return (progress::keys(voice, "writing", total), 1);
+        return (progress::count(voice, "writing", total, "keys"), 1);
     }
     let bar = ProgressBar::new(total / keys_per_step);
     let style = progress::style(" {pos} / {len} [{bar:40}] {percent}% {per_sec}, {eta} left");

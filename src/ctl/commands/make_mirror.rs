@@ -173,7 +173,7 @@ impl Mirror {
             limit: PAGE,
             ..Keys::prefix(&self.prefix).at(0)
         };
-        let bar = progress::keys(self.voice, "copying", 0);
+        let bar = progress::count(self.voice, "copying", 0, "keys");
         loop {
             let page = self.source.kv().range(request.clone()).await?;
             if request.revision == 0 {

@@ -141,7 +141,7 @@ impl Usage {
         mut request: RangeRequest,
         typed: usize,
     ) -> kv_client::Result<(Usage, i64)> {
-        let bar = progress::keys(Voice::Own, "reading", 0);
+        let bar = progress::count(Voice::Own, "reading", 0, "keys");
         let mut usage = Usage::default();
         loop {
             // Read each page linearizably. Another member may serve it, and must have reached the revision of the first

@@ -299,7 +299,7 @@ async fn apply(
     context: &Context,
 ) -> Result<i64, Failure> {
     let total = plan.steps.len();
-    let bar = progress::keys(context.voice, "writing", total as u64);
+    let bar = progress::count(context.voice, "writing", total as u64, "keys");
     let mut done = 0;
     let applied = plan.apply(client, |steps, _| {
         done = steps;
