@@ -46,15 +46,7 @@ impl StartupListener {
         StartupListener::open(service, sockets, settings)
     }
 
-    /// Serves health probes. Without a response, a supervisor would consider the process hung and kill it.
-    pub(crate) fn for_probes(
-        sockets: &[Bound],
-        settings: &Settings,
-    ) -> io::Result<StartupListener> {
-        StartupListener::open(Probes, sockets, settings)
-    }
-
-    fn open<S: kv_net::Service>(
+    pub(super) fn open<S: kv_net::Service>(
         service: S,
         sockets: &[Bound],
         settings: &Settings,
@@ -123,7 +115,8 @@ impl kv_net::Service for Peers {
     }
 }
 
-struct Probes;
+/// Serves health probes. Without a response, a supervisor would consider the process hung and kill it.
+pub(super) struct Probes;
 
 impl kv_net::Service for Probes {
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {

@@ -46,7 +46,7 @@ use super::tls::Tls;
 use crate::peer_dialer::PeerDialer;
 use crate::startup::configure::Configured;
 use crate::startup::late_disk::Directories;
-use crate::startup::listener::StartupListener;
+use crate::startup::listener::{Probes, StartupListener};
 use crate::startup::peer_port::Network;
 use crate::startup::running::Running;
 use crate::{member_list, v2_proxy};
@@ -207,7 +207,7 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted>
     let sockets = Sockets::bind(config).map_err(Fault::NoResource)?;
     // Answer health probes from here on, so that a process manager such as Kubernetes does not kill the process during
     // a long startup.
-    let listener = StartupListener::for_probes(&sockets.metrics, &tls.metrics_listener(config));
+    let listener = StartupListener::open(Probes, &sockets.metrics, &tls.metrics_listener(config));
     let listener = listener.map_err(Fault::no_resource)?;
     recover::wait(config).await;
     import::run(config).await?;
