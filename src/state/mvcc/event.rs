@@ -42,10 +42,8 @@ impl Event {
 
     pub fn delete(kv: KeyValue) -> Event {
         Event {
-            kv,
             kind: EventType::Delete,
-            before: Handle::NONE,
-            encoded: OnceLock::new(),
+            ..Event::put(kv)
         }
     }
 
