@@ -58,9 +58,9 @@ impl Restore {
         } = restore(&self.location.open()?, &request, &self.file).await?;
         let file = quote_for_shell(&self.file.to_string_lossy());
         let tool = if is_for_etcd { "etcdutl" } else { "kv utl" };
-        let unit = if keys == 1 { "key" } else { "keys" };
+        let keys = kv_text::counted(keys as usize, "key");
         kv_cmdline::say(format_args!(
-            "Restored {moment} to {file}: {keys} {unit}.\n\
+            "Restored {moment} to {file}: {keys}.\n\
              Next, on each member, with its --name, --data-dir and cluster flags:\n  \
              {tool} snapshot restore {file} --bump-revision={bump} --mark-compacted"
         ));

@@ -8,6 +8,7 @@ use clap::Args;
 use kv_api::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, RangeRequest};
 use kv_client::history::Keys;
 use kv_cmdline::{Failure, OWN, progress};
+use kv_text::counted;
 use kv_text::go;
 use prost::Message;
 use serde_json::Value;
@@ -132,8 +133,7 @@ impl Preview {
 
 impl fmt::Display for Preview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let keys = if self.count == 1 { "key" } else { "keys" };
-        write!(f, "{} {keys} to delete", self.count)?;
+        write!(f, "{} to delete", counted(self.count as usize, "key"))?;
         self.keys
             .iter()
             .try_for_each(|key| write!(f, "\n  {key}"))?;

@@ -75,7 +75,7 @@ pub(crate) fn difference(
     }
     match lines.len().saturating_sub(limit) {
         0 => text,
-        rest => text + &format!("    … and {}\n", super::counted(rest, "more line")),
+        rest => text + &format!("    … and {}\n", kv_text::counted(rest, "more line")),
     }
 }
 

@@ -190,11 +190,6 @@ fn print_record(context: &mut Context, json: &dyn Fn(JsonStyle) -> Value) -> Res
     context.print(&Record(json))
 }
 
-/// Returns a number with its noun, such as `1 key` or `2 keys`.
-fn counted(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}
-
 /// Converts `--limit`, for which 0 means no limit.
 fn limit(flag: u64) -> usize {
     usize::try_from(flag)

@@ -7,11 +7,12 @@ use kv_client::history::{Effect, Keys, Plan, Point, Step, Target};
 use kv_client::{Client, history};
 use kv_cmdline::definition::EXPECTED;
 use kv_cmdline::{Failure, progress, terminal};
+use kv_text::counted;
 use kv_text::quote_bytes_for_shell;
 use serde_json::{Value, json};
 
 use super::difference::difference;
-use super::{Output, Record, counted, point};
+use super::{Output, Record, point};
 use crate::commands::get::{check_range_flags, key_range};
 use crate::context::Context;
 use crate::input;
