@@ -402,7 +402,7 @@ struct History {
 
 impl History {
     fn new(compacted: i64) -> History {
-        let mut index = Index::default();
+        let mut index: Index = Index::default();
         index.begin_at(compacted);
         History {
             compacted,

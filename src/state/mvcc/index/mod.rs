@@ -93,14 +93,8 @@ pub struct Index<const N: usize = 64> {
     compacted: i64,
 }
 
-impl Default for Index {
-    fn default() -> Index {
-        Index::with_nodes()
-    }
-}
-
-impl<const N: usize> Index<N> {
-    fn with_nodes() -> Index<N> {
+impl<const N: usize> Default for Index<N> {
+    fn default() -> Index<N> {
         Index {
             root: Node::new(),
             live: 0,
@@ -109,7 +103,9 @@ impl<const N: usize> Index<N> {
             compacted: 0,
         }
     }
+}
 
+impl<const N: usize> Index<N> {
     /// The newest version of `key`, if the key is live.
     #[inline]
     pub fn get(&self, key: &[u8]) -> Option<(Version, Handle)> {

@@ -89,7 +89,7 @@ impl<const N: usize> Pair<N> {
         Pair {
             keys: universe(&mut random, keys),
             random,
-            tree: Index::with_nodes(),
+            tree: Index::default(),
             model: model::Index::new(),
             now: 1,
             compacted: 0,
@@ -272,7 +272,7 @@ impl<const N: usize> Pair<N> {
         let tail = if self.random.bool() {
             self.rebuild()
         } else {
-            self.tree = Index::with_nodes();
+            self.tree = Index::default();
             self.tree.begin_at(self.compacted);
             0
         };
@@ -567,7 +567,7 @@ fn replaying_compacted_revisions_takes_no_memory_in_logs() {
     }
     cluster.tree.check(cluster.now);
     cluster.compact();
-    let mut restored = Index::default();
+    let mut restored: Index = Index::default();
     assert!(restored.compact(cluster.now, 1, &mut Vec::new()));
     for (index, key) in cluster.keys.iter().enumerate() {
         let (version, _) = cluster.tree.get(key).expect("all are live");
@@ -581,7 +581,7 @@ fn replaying_compacted_revisions_takes_no_memory_in_logs() {
 
 #[test]
 fn hot_key_costs_its_history_and_frees_it_in_slices() {
-    let mut tree = Index::default();
+    let mut tree: Index = Index::default();
     let writes = 50_000;
     for main in 1..=writes {
         let (made, _) = tree.put(b"hot", at(main), Handle::new(main as u64));
@@ -605,7 +605,7 @@ fn hot_key_costs_its_history_and_frees_it_in_slices() {
 
 #[test]
 fn a_split_does_not_replay_a_long_history() {
-    let mut tree = Index::default();
+    let mut tree: Index = Index::default();
     let now = 4 * REPLAY_LIMIT as i64;
     for main in (1..now).step_by(2) {
         tree.put(b"a", at(main), Handle::BARE);
@@ -631,7 +631,7 @@ fn a_split_does_not_replay_a_long_history() {
 
 #[test]
 fn versions_beyond_32_bits_are_kept() {
-    let mut tree = Index::default();
+    let mut tree: Index = Index::default();
     let last = Version {
         modified: at(1 << 50),
         created: 3,
@@ -725,7 +725,7 @@ fn figures() {
             ControlFlow::Continue(())
         });
         stored.sort();
-        let mut restored = Index::default();
+        let mut restored: Index = Index::default();
         restored.compact(now, 1, &mut Vec::new());
         measure("restore", stored.len(), |index| {
             let (version, key) = &stored[index];
@@ -770,7 +770,7 @@ fn a_long_key_is_not_copied_by_reads_splits_or_merges() {
         });
         found
     };
-    let mut index = Index::<4>::with_nodes();
+    let mut index = Index::<4>::default();
     index.put(&long, at(2), Handle::BARE);
     let before = addresses(&index);
     assert_eq!(before, [before[0]; 2]);
@@ -817,7 +817,7 @@ fn a_range_deletion_equals_the_deletion_of_each_key() {
 
 #[test]
 fn memory_of_a_deletion_depends_only_on_its_own_keys() {
-    let mut index = Index::default();
+    let mut index: Index = Index::default();
     let (short, all) = (KeyRange::new(&[1], &[2]), KeyRange::new(&[1], &[3]));
     index.put(&[1; 64], at(2), Handle::BARE);
     assert_eq!(index.deletion_bytes(&all), 512);
