@@ -79,10 +79,11 @@ pub(crate) fn check(program: &Path, flags: &[OsString]) -> Result<(), String> {
     // Keep all lines, because the server prints its advice below the error.
     let printed = String::from_utf8_lossy(&output.stderr);
     let lines = Vec::from_iter(printed.lines().filter_map(LogLine::complaint));
-    lines.is_empty().then_some(()).ok_or(lines.join(
-        "
-",
-    ))
+    if lines.is_empty() {
+        return Ok(());
+    }
+    // The caller prints its own label.
+    Err(lines.join("\n").trim_start_matches("Error: ").into())
 }
 
 /// Starts a member. Also returns a pipe with its standard output and standard error.

@@ -251,4 +251,5 @@ fn invalid_server_flag_gets_the_advice_of_the_server() {
     let dir = TempDir::new("local-advice");
     let text = output_of(dir.path(), "up", &["--", "--cors=x"]);
     assert!(text.contains("Write the address with its scheme"), "{text}");
+    assert_eq!(text.matches("Error:").count(), 1, "{text}");
 }
