@@ -13,7 +13,6 @@ import socketserver
 import ssl
 import threading
 import time
-import unittest
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -223,9 +222,9 @@ class Members(Test):
         self.assertEqual(old.json("get", "--from-key", "a")["kvs"], new.json("get", "--from-key", "a")["kvs"])
 
 
-@unittest.skipUnless(APISERVER, "KUBE_APISERVER is not set")
 class Kubernetes(Test):
     def test_api_server_moves_there_and_back_without_listing_again(self):
+        self.assertTrue(APISERVER, "set KUBE_APISERVER to the path of kube-apiserver")
         old, new = self.cluster(3), self.cluster(3)
         # Threads end without closing their connections.
         warnings.simplefilter("ignore", ResourceWarning)
