@@ -80,14 +80,21 @@ def table(heads, lines):
     return "\n".join(f"| {' | '.join(line)} |" for line in (heads, rule, *lines))
 
 
+def used_etcds_client(results):
+    """Returns true if etcd's `benchmark` has measured the puts. Other trials may be left from an earlier run."""
+    return {trial["client"] for trial in results.trials if trial["scenario"] == "puts"} == {"benchmark"}
+
+
 def with_figures(readme, results):
     """Replaces the text between the markers. If a figure is missing, the README stays as it is."""
     values = [[results.get(name, it) for it in SERVERS] for name in ("puts.rate", "puts.cpu", "million.memory", "million.restart")]
     if not all(map(all, values)):
         return readme
     rate, cpu, memory, restart = values
+    client = "etcd's `benchmark`" if used_etcds_client(results) else "`kv bench`"
     sentence = paragraph(f"""
-        On {results.raw['machine']['cores']} cores, kv serves {rate[1] / rate[0]:.1f} times as many puts per second as etcd, with
+        Measured with {client} on {results.raw['machine']['cores']} cores, one member without TLS
+        serves {rate[1] / rate[0]:.1f} times as many puts per second as etcd, with
         {cpu[1] / cpu[0] * 100:.0f} % of the CPU time per put. With a million keys, it needs {memory[1] / memory[0] * 100:.0f} % of
         etcd's memory, and restarts {show(restart[0] / restart[1], digits=2)} times as fast.""")
     return re.sub(r"(?s)(<!-- figures -->\n).*?(<!-- /figures -->)", lambda found: f"{found[1]}{sentence}\n{found[2]}", readme)
@@ -272,7 +279,7 @@ def method(results):
     yield bullets(
         """**Runs.** The servers run in turn, on new data directories. Short measurements run three times or more, and the
         tables show the median. Long ones run once, so a small difference means little.""",
-        f"""**Clients.** {official if 'benchmark' in results.distinct('client') else own} Clients and members share the cores and the disk,
+        f"""**Clients.** {official if used_etcds_client(results) else own} Clients and members share the cores and the disk,
         so the rates are lower than on separate machines.""",
         """**Requests.** A put has a key of 8 bytes and a value of 256 bytes. 100 clients share 10 connections to the leader. Reads are
         linearizable. At a fixed rate, a latency starts when its request is due.""",

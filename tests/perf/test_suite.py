@@ -15,7 +15,7 @@ from rows import Row
 
 
 def trial(scenario, server, **figures):
-    return {"scenario": scenario, "commit": "abc", "server": server, "figures": figures}
+    return {"scenario": scenario, "commit": "abc", "client": "kv bench", "server": server, "figures": figures, "failures": []}
 
 
 def raw(*trials):
@@ -70,7 +70,13 @@ class Suite(unittest.TestCase):
         trials = [trial("puts", "etcd", rate=[10], cpu=[4]), trial("million", "etcd", memory=[2], restart=[8])]
         trials += [trial("puts", "kv", rate=[25], cpu=[1]), trial("million", "kv", memory=[1], restart=[1])]
         readme = report.with_figures("a\n<!-- figures -->\nold\n<!-- /figures -->\nb\n", Results(raw(*trials)))
-        self.assertRegex(readme, r"(?s)^a\n<!-- figures -->\nOn 2 cores, kv serves 2\.5 times .* as fast\.\n<!-- /figures -->\nb\n$")
+        figures = r"Measured with `kv bench` on 2 cores, .* serves 2\.5 times .* as fast\."
+        self.assertRegex(readme, rf"(?s)^a\n<!-- figures -->\n{figures}\n<!-- /figures -->\nb\n$")
+
+    def test_page_names_the_client_that_measured_the_puts(self):
+        older = trial("scale", "kv") | {"client": "benchmark"}
+        method = "".join(filter(None, report.method(Results(raw(trial("puts", "kv"), older)))))
+        self.assertIn("All loads come from `kv bench`", method)
 
     def test_allocations_are_counted_from_outside_the_allocator(self):
         text = "\n".join([
