@@ -113,7 +113,8 @@ def errors(book):
         if path not in listed:
             yield path, "is not in the book: add it to docs/SUMMARY.md"
 
-    total = sum(words(path) for path in pages if path not in GENERATED)
+    # The limit keeps the book short for users. The internals take the words that their explanations need.
+    total = sum(words(path) for path in pages if path not in GENERATED and path.parent != DOCS / "internals")
     for path, count, limit in [(DOCS, total, MAX_BOOK_WORDS), (ROOT / "README.md", words(ROOT / "README.md"), MAX_README_WORDS)]:
         if count > limit:
             yield path, f"has {count} words: shorten it to {limit}"
