@@ -5,6 +5,7 @@
 
 use std::alloc::{GlobalAlloc, Layout};
 
+use kv_runtime::os;
 use mimalloc::MiMalloc;
 
 /// Zeroed allocations of at least this size get their zeros from the kernel.
@@ -20,7 +21,8 @@ const PAGE_BYTES: usize = if cfg!(target_arch = "x86_64") {
 pub(crate) struct Allocator;
 
 // SAFETY: all memory comes from mimalloc and returns to it, with the caller's layout. `alloc_zeroed` changes only the
-// bytes of its new allocation. mimalloc maps private, anonymous pages, which read as zeros after `MADV_DONTNEED`.
+// bytes of its new allocation. mimalloc maps private, anonymous pages, and they are only discarded on a system
+// where they then read as zeros.
 #[expect(unsafe_code, reason = "an allocator has no safe interface")]
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -37,9 +39,11 @@ unsafe impl GlobalAlloc for Allocator {
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // A buffer of bytes is about to be filled, so it would gain only page faults.
-        if layout.size() < LARGE_BYTES || layout.align() == 1 {
+        let is_large_table = layout.size() >= LARGE_BYTES && layout.align() > 1;
+        if !is_large_table || !os::ZEROES_DISCARDED_PAGES {
             return unsafe { MiMalloc.alloc_zeroed(layout) };
         }
+
         let start = unsafe { MiMalloc.alloc(layout) };
         if !start.is_null() {
             let head = start.align_offset(PAGE_BYTES);

@@ -3,14 +3,13 @@
 //! The runtime's timer has a resolution of one millisecond, which is longer than most requests take. So a separate
 //! thread sleeps in the kernel and releases each request when it is due.
 
-use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use kv_cmdline::Failure;
-use kv_runtime::threads;
+use kv_runtime::{os, threads};
 use tokio::sync::Semaphore;
 
 /// The number and rate of the requests in a load.
@@ -100,8 +99,8 @@ impl Pacer {
 
 /// Adds a permit to `due` at each due time, whether or not a client is free. Ends early if the [`Pacer`] is dropped.
 fn keep_rate(plan: Plan, start: Instant, due: &Weak<Semaphore>) {
-    // By default the kernel may extend each sleep by 50 µs. If disabling that fails, sleeps are only less precise.
-    let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
+    os::sleep_precisely();
+
     for number in 0..plan.total {
         let after = plan.due_after(number);
         if !plan.includes(number, after) {

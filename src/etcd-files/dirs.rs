@@ -19,10 +19,11 @@ use std::path::{Path, PathBuf, absolute};
 
 use kv_base::Fault;
 use kv_base::tables::Result;
+use kv_runtime::os;
 use kv_storage::disk;
 use kv_storage::disk::{Disk, RealDisk};
 use kv_text::quote_for_shell;
-use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags, renameat_with, statx};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tracing::info;
 
 use super::{DATABASE, SNAP_DIR, WAL_DIR, database, wal};
@@ -312,14 +313,7 @@ pub fn check_target(dirs: &Dirs) -> Result<()> {
     // Require the same disk: in a container, only etcd's disk may be persistent, and every restart would then import
     // again. A mount point also cannot be renamed.
     let disk = |path: &Path| path.metadata().map(|metadata| metadata.dev());
-    let member = statx(
-        CWD,
-        dirs.data.join(MEMBER),
-        AtFlags::SYMLINK_NOFOLLOW,
-        StatxFlags::empty(),
-    );
-    let is_mounted =
-        member.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT));
+    let is_mounted = os::is_mount_point(&dirs.data.join(MEMBER));
     match (disk(&dirs.data), disk(&dirs.data.join(SNAP_DIR))) {
         (Ok(outer), Ok(inner)) if outer != inner || is_mounted => Err(Fault::WrongFiles(format!(
             "etcd's database is on another disk or mount than {}, where kv would store its files; mount that disk at the data \

@@ -2,16 +2,16 @@
 //! each.
 
 use std::fs::File;
-use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use kv_runtime::os;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::home::Member;
+use crate::home::{ClusterDir, Member};
 
 /// Timeout for a request to the running `up`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,22 +67,21 @@ impl State {
     }
 }
 
-/// Returns a short path to the control socket, through the file descriptor of its directory. The real path may exceed
-/// the limit of about 100 bytes for Unix sockets.
-fn socket(dir: &File) -> PathBuf {
-    format!("/proc/self/fd/{}/control.sock", dir.as_raw_fd()).into()
+/// Returns the path of the control socket. It is valid while `dir` is open.
+fn socket(dir: &File, path: &Path) -> io::Result<PathBuf> {
+    os::socket_path(dir, path, "control.sock")
 }
 
 /// Binds the control socket. The caller holds the directory lock, so an existing socket is stale and is removed.
-pub(crate) fn listen(dir: &File) -> io::Result<UnixListener> {
-    close(dir);
-    UnixListener::bind(socket(dir))
+pub(crate) fn listen(home: &ClusterDir) -> io::Result<UnixListener> {
+    close(home);
+    UnixListener::bind(socket(&home.dir, home.path())?)
 }
 
 /// Removes the socket file.
-pub(crate) fn close(dir: &File) {
+pub(crate) fn close(home: &ClusterDir) {
     // If the removal fails, the next `bind` reports the problem.
-    let _ = fs::remove_file(socket(dir));
+    let _ = socket(&home.dir, home.path()).and_then(fs::remove_file);
 }
 
 /// Reads one request from the connection, and replies with the result of `decide`.
@@ -106,7 +105,7 @@ pub(crate) async fn answer(
 pub(crate) async fn ask(path: &Path, request: &Request) -> Answer {
     let asked = async {
         let dir = File::open(path)?;
-        let mut stream = BufReader::new(UnixStream::connect(socket(&dir)).await?);
+        let mut stream = BufReader::new(UnixStream::connect(socket(&dir, path)?).await?);
         let mut line = serde_json::to_string(request)?;
         line.push('\n');
         stream.write_all(line.as_bytes()).await?;

@@ -122,7 +122,7 @@ impl Up {
             Err(reason) => Err(reason),
         };
         cluster.end(&mut inbox).await;
-        control::close(&cluster.home.dir);
+        control::close(&cluster.home);
         cluster.screen.close().await;
         ended
     }
@@ -171,7 +171,7 @@ impl Up {
 impl Cluster {
     /// Starts the tasks that turn control requests and signals into events.
     fn listen(&mut self) -> io::Result<()> {
-        let listener = control::listen(&self.home.dir)?;
+        let listener = control::listen(&self.home)?;
         let events = self.events.clone();
         self.listeners.spawn("control socket", async move {
             while let Ok((stream, _)) = listener.accept().await {

@@ -14,10 +14,11 @@ use std::{fs, io};
 use kv_base::os_text;
 use kv_overload::Remote;
 use kv_overload::connections::{Seldom, Slot, Source, connection_limit};
+use kv_runtime::os;
 use kv_runtime::task::{Boxed, Tracker, boxed};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
+use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
@@ -289,9 +290,12 @@ async fn accept(
 /// Raises the soft limit of open files to the hard limit, as Go programs do. The default is low only for the sake of
 /// programs that use `select`.
 pub fn raise_file_limit() {
+    /// macOS reports no hard limit, but guarantees only this many files.
+    const OPEN_MAX: u64 = 10_240;
+
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
-        current: limit.maximum,
+        current: limit.maximum.or(Some(OPEN_MAX)),
         ..limit
     };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
@@ -323,8 +327,7 @@ impl Accepted {
     fn register(self) -> io::Result<Stream> {
         match self {
             Accepted::Tcp(socket) => {
-                // A sandbox may not support this option. The connection works without it.
-                let _ = SockRef::from(&socket).set_tcp_notsent_lowat(KERNEL_UNSENT_BYTES);
+                os::limit_unsent_bytes(&socket, KERNEL_UNSENT_BYTES);
                 Stream::tcp(TcpStream::from_std(socket)?)
             }
             Accepted::Unix(socket) => Ok(Stream::unix(UnixStream::from_std(socket)?)),

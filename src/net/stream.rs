@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use kv_runtime::os;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
@@ -48,7 +49,7 @@ impl Stream {
     /// otherwise resend them for minutes.
     pub(crate) fn set_ack_timeout(&self, timeout: Duration) -> io::Result<()> {
         match self {
-            Stream::Tcp(stream) => SockRef::from(stream).set_tcp_user_timeout(Some(timeout)),
+            Stream::Tcp(stream) => os::set_ack_timeout(stream, timeout),
             _ => Ok(()),
         }
     }

@@ -29,13 +29,12 @@ pub(crate) struct Registry {
 
 impl Registry {
     pub(crate) fn new(client: &Client, prefix: &str, ttl: i64, address: &str) -> Registry {
-        let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         Registry {
             client: client.with_timeout(Some(CALL_TIMEOUT)),
             prefix: prefix.trim_end_matches('/').into(),
             ttl,
             address: address.into(),
-            name: name.trim().into(),
+            name: kv_runtime::os::host_name(),
         }
     }
 

@@ -91,3 +91,17 @@ impl Signals {
         }
     }
 }
+
+/// Returns true if SIGHUP is ignored, as under `nohup`. Installing a handler would then undo that.
+#[expect(
+    unsafe_code,
+    reason = "no wrapper reads an action without replacing it"
+)]
+pub fn is_under_nohup() -> bool {
+    // SAFETY: zeros are a valid `sigaction`. Without a new action, the call only writes the current one.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(libc::SIGHUP, std::ptr::null(), &mut action);
+        action.sa_sigaction == libc::SIG_IGN
+    }
+}

@@ -1,6 +1,5 @@
 //! Readiness notification for systemd services with `Type=notify`.
 
-use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 use tracing::{error, info};
@@ -14,7 +13,7 @@ pub fn notify_init() {
     };
     let path = path.to_string_lossy();
     let address = match path.strip_prefix('@') {
-        Some(name) => SocketAddr::from_abstract_name(name),
+        Some(name) => crate::os::abstract_socket(name),
         None => SocketAddr::from_pathname(path.as_ref()),
     };
     let sent = UnixDatagram::unbound()

@@ -15,7 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
+use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signal::{SigSet, Signal};
+use nix::sys::time::TimeValLike;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -133,11 +135,9 @@ fn seed_random_numbers() {
 
 /// Returns the CPU time that all threads of this process have used.
 pub fn cpu_time() -> Option<Duration> {
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The user and system times are the 12th and 13th field after the name, in units of 10 ms.
-    let times = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2);
-    let ticks: Option<u64> = times.map(|ticks| ticks.parse::<u64>().ok()).sum();
-    Some(Duration::from_millis(10 * ticks?))
+    let usage = getrusage(UsageWho::RUSAGE_SELF).ok()?;
+    let time = usage.user_time() + usage.system_time();
+    Some(Duration::from_micros(time.num_microseconds() as u64))
 }
 
 pub fn is_consensus_thread() -> bool {

@@ -71,7 +71,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     if is_interactive {
         telemetry::configure_for_terminal();
     }
-    kv_runtime::resource_usage::use_small_pages();
+    kv_runtime::os::use_small_pages();
     kv_net::raise_file_limit();
     report_panics();
     if let Some(word) = args.iter().find(|word| word.to_str().is_none()) {

@@ -323,12 +323,18 @@ impl File for RealFile {
 
     fn allocate(&self, len: u64) -> Result<()> {
         use rustix::io::Errno;
+        const UNSUPPORTED: [Errno; 3] = [Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NOSYS];
+
+        // On macOS, the call would shorten the file.
+        if self.len()? > len {
+            return Ok(());
+        }
+
         loop {
             return match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len) {
                 Ok(()) => Ok(()),
                 Err(Errno::INTR) => continue,
-                Err(Errno::OPNOTSUPP | Errno::NOSYS) if self.len()? < len => self.set_len(len),
-                Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
+                Err(errno) if UNSUPPORTED.contains(&errno) => self.set_len(len),
                 Err(errno) => Err(self.fault("allocate disk space for", errno.into())),
             };
         }

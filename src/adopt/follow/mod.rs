@@ -11,8 +11,7 @@ mod replay;
 pub mod side;
 
 use std::cell::Cell;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixListener};
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use clap::Args;
@@ -24,7 +23,8 @@ use kv_client::Config;
 use kv_cmdline::{Exit, Failure};
 use kv_ctl::Context;
 use kv_net::{Dialer, tls};
-use kv_runtime::signals::Signals;
+use kv_runtime::os;
+use kv_runtime::signals::{Signals, is_under_nohup};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -159,7 +159,7 @@ struct Migration {
     timeout: Duration,
     /// True once both clusters have responded. Until then, errors are not retried, because the flags may be wrong.
     has_started: bool,
-    lock: Option<UnixListener>,
+    lock: Option<OwnedFd>,
     renewer: Option<Renewer>,
     /// The CORRUPT alarm that was cleared on a destination etcd cluster, so that changes can be written to it. If the
     /// command fails, it raises this alarm again to block writes.
@@ -384,25 +384,14 @@ fn say(text: impl std::fmt::Display) {
     kv_cmdline::write(format!("{text}\n").as_bytes()).ok();
 }
 
-/// Returns true if SIGHUP is ignored, as under `nohup`. Installing a handler would then undo that.
-fn is_under_nohup() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & 1 == 1)
-}
-
-/// Binds an abstract Unix socket as a lock, so that only one command on this machine follows this source. The kernel
-/// releases it when the process ends.
-fn lock(source: &Side) -> Result<UnixListener> {
-    let name = SocketAddr::from_abstract_name(format!("kv-adopt-follow-{:x}", source.id));
-    let bound = name.and_then(|name| UnixListener::bind_addr(&name));
-    bound.map_err(|error| {
+/// Takes a lock, so that only one command on this machine follows this source.
+fn lock(source: &Side) -> Result<OwnedFd> {
+    os::lock_name(&format!("kv-adopt-follow-{:x}", source.id)).map_err(|error| {
         Stop::fatal(match error.kind() {
-            std::io::ErrorKind::AddrInUse => format!(
+            std::io::ErrorKind::WouldBlock => format!(
                 "another process on this machine follows {source}; to cut over, send it the signal USR1, or stop it first"
             ),
-            _ => format!("cannot create a socket as a lock: {}", os_text(&error)),
+            _ => format!("cannot create a lock: {}", os_text(&error)),
         })
     })
 }

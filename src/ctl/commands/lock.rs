@@ -8,6 +8,7 @@ use clap::Args;
 use kv_api::etcdserverpb::RangeResponse;
 use kv_client::{Error, QueueEntry, Session};
 use kv_cmdline::{Exit, Failure, Voice, progress};
+use kv_runtime::os;
 use kv_runtime::signals::Signals;
 use rustix::process;
 use rustix::process::Pid;
@@ -121,20 +122,14 @@ async fn end(mut child: Child) {
 
 /// A process group would not need this, but would cut the command off from Ctrl-C and from the terminal's input.
 fn add_descendants(family: &mut Vec<Pid>) {
-    let parse = |id: &str| Pid::from_raw(id.trim().parse().ok()?);
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut others = Vec::from_iter(entries.filter_map(|entry| {
-        let id = parse(entry.file_name().to_str()?)?;
-        let status = std::fs::read_to_string(entry.path().join("status")).ok()?;
-        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
-        Some((id, parse(parent)?))
-    }));
-    others.retain(|(id, _)| !family.contains(id));
+    let mut others = os::processes();
+    others.retain(|process| !family.contains(&process.id));
+
     while let Some(at) = others
         .iter()
-        .position(|process| family.contains(&process.1))
+        .position(|process| family.contains(&process.parent))
     {
-        family.push(others.swap_remove(at).0);
+        family.push(others.swap_remove(at).id);
     }
 }
 

@@ -16,9 +16,9 @@ use kv_api::snapshot::{DIGEST_BYTES, has_digest};
 use kv_base::Reason;
 use kv_client::Responses;
 use kv_cmdline::{Exit, Failure, OWN, Voice, progress};
+use kv_runtime::os;
 use kv_runtime::telemetry::{Level, tool};
 use kv_text::{format_duration, human_size};
-use rustix::fs::{Advice, fadvise};
 
 use crate::backup_source;
 use crate::context::Context;
@@ -208,8 +208,7 @@ impl Part {
         self.file.write_all(bytes)?;
         let length = self.file.stream_position()?;
         if length % WRITE_BACK_BYTES < bytes.len() as u64 {
-            // Starts to write the file to the disk, so that the final sync has little left to do.
-            fadvise(&self.file, 0, None, Advice::DontNeed).ok();
+            os::start_write_back(&self.file);
         }
         Ok(())
     }

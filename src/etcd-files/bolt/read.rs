@@ -4,7 +4,6 @@
 //! elements of a page follow each other without gaps. A changed byte inside a key or a value goes unnoticed here.
 
 use std::fs::File;
-use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 use kv_base::Fault;
 use kv_base::tables::{Pair, Result};
-use rustix::fs::Advice;
+use kv_runtime::os;
 
 use super::{
     BRANCH_PAGE, BUCKET_ELEMENT, BUCKET_HEADER_BYTES, ELEMENT_BYTES, LEAF_PAGE, MAGIC, META_BYTES,
@@ -154,8 +153,7 @@ impl Bolt {
         let page = Page::new(bytes.into());
         // Prefetch the child pages. They are scattered over the file, and the disk can read them in parallel.
         for child in page.children().filter(|child| *child < pages) {
-            let length = NonZeroU64::new(page_bytes);
-            rustix::fs::fadvise(&self.file, child * page_bytes, length, Advice::WillNeed).ok();
+            os::prefetch(&self.file, child * page_bytes, page_bytes);
         }
         Ok(page)
     }

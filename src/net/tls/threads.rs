@@ -6,7 +6,7 @@
 use std::sync::LazyLock;
 use std::{io, thread};
 
-use kv_runtime::task;
+use kv_runtime::{os, task};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 
@@ -21,10 +21,7 @@ static THREADS: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
     Builder::new_multi_thread()
         .worker_threads(processors.div_ceil(2).min(MAX_THREADS))
         .thread_name("tls")
-        .on_thread_start(|| {
-            // On Linux this affects only the calling thread. If it fails, handshakes run at normal priority.
-            let _ = rustix::process::setpriority_process(None, NICENESS);
-        })
+        .on_thread_start(|| os::set_thread_niceness(NICENESS))
         .build()
 });
 

@@ -1,8 +1,6 @@
 //! Detects that a disk is mounted over the data directory while this process runs.
 
 use std::fs;
-use std::fs::File;
-use std::future::pending;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,9 +8,8 @@ use std::time::Duration;
 use kv_base::Fault;
 use kv_etcd_files::dirs;
 use kv_runtime::blocking::blocking;
+use kv_runtime::os::Mounts;
 use kv_storage::disk::RealDisk;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tracing::warn;
 
 use super::repair;
@@ -52,19 +49,9 @@ impl Directories {
     /// Restarts the process when a disk with other data is mounted over one of the directories. Otherwise new files
     /// would be mixed with that data. Returns only if the restart fails.
     pub(crate) async fn restart_if_covered(&self) -> Fault {
-        // The kernel reports a priority event on `mountinfo` whenever the mounts change.
-        let mounts = File::open("/proc/self/mountinfo");
-        #[expect(deprecated, reason = "sound, because the file owns its descriptor")]
-        let mounts = mounts.and_then(|file| AsyncFd::with_interest(file, Interest::PRIORITY));
-        let is_changed = async || match &mounts {
-            Ok(mounts) => match mounts.ready(Interest::PRIORITY).await {
-                Ok(mut event) => event.clear_ready(),
-                Err(_) => pending().await,
-            },
-            Err(_) => pending().await,
-        };
+        let mounts = Mounts::watch();
         loop {
-            let _ = tokio::time::timeout(INTERVAL, is_changed()).await;
+            let _ = tokio::time::timeout(INTERVAL, mounts.changed()).await;
             let before = self.clone();
             // Check the data directories for a new mount on a blocking thread, because the disk may hang.
             if blocking(move || before.are_covered()).await {

@@ -130,13 +130,17 @@ pub(crate) fn restart() {
 
 fn replace_process(waits_for_space: bool) {
     let mut words = std::env::args_os();
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0(words.next().unwrap_or_default()).args(words);
+    let name = words.next().unwrap_or_default();
+    let program = kv_runtime::os::own_program().unwrap_or_else(|_| name.clone().into());
+
+    let mut command = Command::new(program);
+    command.arg0(name).args(words);
     if waits_for_space {
         command.env(WAIT_FOR_SPACE, "1")
     } else {
         command.env_remove(WAIT_FOR_SPACE)
     };
+
     kv_runtime::telemetry::flush();
     let error = command.exec();
     warn!(error = %error, "this process cannot restart itself; start this member again");

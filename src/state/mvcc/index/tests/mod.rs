@@ -646,11 +646,9 @@ fn versions_beyond_32_bits_are_kept() {
     assert_eq!(tree.get_at(b"a", 1 << 50), Some((last, Handle::NONE)));
 }
 
-/// CPU time of this thread. Other load on the machine hardly affects it.
+/// CPU time of this process. Other load on the machine hardly affects it.
 fn cpu_nanos() -> u64 {
-    let stat = std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux");
-    let first = stat.split(' ').next().expect("three numbers");
-    first.parse().expect("nanoseconds")
+    kv_runtime::threads::cpu_time().expect("a time").as_nanos() as u64
 }
 
 /// Runs `work` `count` times and prints the time per call.
