@@ -44,7 +44,10 @@ fn main() -> ExitCode {
     }
     match program.to_string_lossy().as_ref() {
         "server" if is_for_proxy(&args) => kv_proxy::main_of_etcd(args),
-        "server" => kv_server::main(args),
+        "server" => {
+            kv_local::exit_with_up();
+            kv_server::main(args)
+        }
         "proxy" => kv_proxy::main(args),
         "ctl" => kv_ctl::main(args),
         "utl" => kv_utl::main(args),

@@ -21,6 +21,8 @@ use control::{Action, MemberState, Request, State};
 use kv_cmdline::{Failure, Voice, driver, help};
 use tokio::time::Instant;
 
+pub use self::process::exit_with_up;
+
 /// The default of `--dir`.
 pub const DEFAULT_DIR: &str = "local.etcd";
 
@@ -74,14 +76,6 @@ pub fn names(dir: &Path) -> Vec<String> {
 
 /// Runs the program. `args` are the arguments after its name.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let mut args = args.into_iter().peekable();
-    if args.next_if(|word| word == "leash").is_some() {
-        kv_cmdline::remark(format_args!(
-            "cannot start: {}",
-            process::exec_with_parent(args)
-        ));
-        return ExitCode::FAILURE;
-    }
     let named = std::iter::once(OsString::from("local")).chain(args);
     let local: Local = match help::parse_own(named) {
         Ok(local) => local,

@@ -1,32 +1,37 @@
 //! The process of a member: a `kv server` that does not outlive the `up` that started it.
 //!
-//! With `PR_SET_PDEATHSIG`, the kernel kills a process when its parent exits for any reason, but the process must set
-//! this itself. So a member starts as `kv local leash`, sets the signal, and then executes `kv server`.
+//! The input of a member is a pipe from `up`. The kernel closes it when `up` exits for any reason, and the member then
+//! kills itself.
 
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::process::{CommandExt, parent_id};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use rustix::process::{Signal, set_parent_process_death_signal};
+use kv_runtime::threads;
+use rustix::process::{Signal, getpid, kill_process};
 
 use crate::home::{ClusterDir, Member};
 use crate::log_line::LogLine;
 
-/// Sets the parent-death signal and executes the server. The first word is the PID of `up`. Returns only on failure.
-pub(crate) fn exec_with_parent(mut words: impl Iterator<Item = OsString>) -> io::Error {
-    if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
-        return error.into();
+/// This variable is set for the servers that `up` starts.
+const MEMBER_VARIABLE: &str = "KV_LOCAL_MEMBER";
+
+/// If `kv local up` has started this server, ends it when that process ends.
+pub fn exit_with_up() {
+    if std::env::var_os(MEMBER_VARIABLE).is_none() {
+        return;
     }
-    if words.next() != Some(parent_id().to_string().into()) {
-        return io::Error::other("the `kv local up` process of this member has ended");
-    }
-    match std::env::current_exe() {
-        Ok(program) => Command::new(program).arg("server").args(words).exec(),
-        Err(error) => error,
-    }
+
+    let wait = || {
+        #[expect(clippy::disallowed_methods, reason = "the input carries no data")]
+        io::copy(&mut io::stdin(), &mut io::sink()).ok();
+        kill_process(getpid(), Signal::KILL).ok();
+    };
+    // If no thread can start, the server reports that for its own threads, and exits.
+    threads::spawn("parent", wait).ok();
 }
 
 /// The server flags that `kv local` sets for each member.
@@ -87,8 +92,6 @@ pub(crate) fn check(program: &Path, flags: &[OsString]) -> Result<(), String> {
 }
 
 /// Starts a member. Also returns a pipe with its standard output and standard error.
-///
-/// Call this on the main thread: the parent-death signal fires when the thread that spawned the process exits.
 pub(crate) fn spawn(
     program: &Path,
     settings: &[String; SETTINGS.len()],
@@ -96,7 +99,7 @@ pub(crate) fn spawn(
 ) -> io::Result<(Child, OwnedFd)> {
     let (reader, writer) = io::pipe()?;
     let mut command = Command::new(program);
-    command.args(["local", "leash", &std::process::id().to_string()]);
+    command.arg("server").env(MEMBER_VARIABLE, "1");
     for (name, value) in SETTINGS.iter().zip(settings) {
         command.arg(format!("--{name}={value}"));
         // Remove the flag's environment variable, because the server fails if both are set.
@@ -107,7 +110,7 @@ pub(crate) fn spawn(
         .args(flags)
         // Remove this variable: with a configuration file, the server would ignore its flags.
         .env_remove("ETCD_CONFIG_FILE")
-        .stdin(Stdio::null())
+        .stdin(Stdio::piped())
         .stdout(writer.try_clone()?)
         .stderr(writer)
         // With its own process group, the member does not get Ctrl-C. `up` stops the members in order.
