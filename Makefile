@@ -68,7 +68,7 @@ test-long: ## Run a long test: SUITE=sim|chaos|join|crash|bit-flips|growth|quota
 test-console: ## Test the web console in Chromium
 	@tests/run console
 
-test-packaging: ## Test what is shipped: SUITE=image|dist|chart|monitoring|reference
+test-packaging: ## Test what is shipped: SUITE=image|host-names|dist|chart|monitoring|reference
 	@tests/run packaging $(SUITE)
 
 test-deploy: ## Follow the guides on machines in namespaces, as root: SUITE=systemd|containers|kubeadm|chart

@@ -9,6 +9,8 @@
     path = "portable.rs"
 )]
 mod side;
+#[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
+mod static_glibc;
 
 use rustix::process::Pid;
 
