@@ -6,6 +6,7 @@ import hashlib
 import os
 import re
 import shutil
+import struct
 import subprocess
 import sys
 import tempfile
@@ -53,10 +54,20 @@ def compile_binary(cpu):
     return Path(f"target/compile/{cpu}-unknown-linux-gnu/dist/kv"), ".".join(macros.split()[-2:])
 
 
+def is_dynamic(binary):
+    """Returns true if a 64-bit ELF file names a dynamic loader."""
+    loader_kind = 3
+    table, entry_bytes, entries = struct.unpack_from("<32xQ14xHH", binary)
+    kinds = [struct.unpack_from("<I", binary, table + entry * entry_bytes)[0] for entry in range(entries)]
+    return loader_kind in kinds
+
+
 def read_binary(path, architecture, title):
     binary = path.read_bytes()
     if binary[:4] != b"\x7fELF" or int.from_bytes(binary[18:20], "little") != ARCHITECTURES[architecture][1]:
         sys.exit(f"cannot package {path}: it is not a program for {architecture}; pass another binary")
+    if is_dynamic(binary):
+        sys.exit(f"cannot package {path}: it is linked dynamically; install a static glibc 2.34 or newer, and run cargo clean")
     if f"{title}\n".encode() not in binary:
         sys.exit(f"cannot package {path}: it is not {title}; build it from this commit")
     return binary
