@@ -38,7 +38,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: [sim injected-bugs, chaos join, crash bit-flips growth quota, soak memory, fuzz, parsers, archive, threads]
+        suite: [sim injected-bugs, chaos join, crash bit-flips growth quota, soak memory overload, fuzz, parsers, archive, threads]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-go@v6

@@ -7,9 +7,11 @@
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use kv_metrics as metrics;
 use kv_runtime::blocking::blocking;
-use kv_runtime::process_memory;
+use kv_runtime::threads::Threads;
+use kv_runtime::{process_memory, task};
 use mimalloc as _;
 use tracing::warn;
 
@@ -20,9 +22,12 @@ const MAX_GROWTH: f64 = (1 << 30) as f64;
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The longest wait for the threads to release their free pages. An idle thread needs under a millisecond.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(20);
+
 #[expect(unsafe_code, reason = "the crate mimalloc has no wrapper for it")]
 unsafe extern "C" {
-    /// Returns free pages to the kernel. Otherwise an idle process keeps them.
+    /// Returns free pages to the kernel: those of the calling thread, and those that no thread owns.
     safe fn mi_collect(force: bool);
 }
 
@@ -37,7 +42,11 @@ pub fn set_limit(bytes: Option<u64>) -> usize {
 /// Keeps the budget up to date, and never returns. `limit_caches` sets the caches to a percentage of their configured
 /// size, and returns the freed bytes. `unflushed` is called before each measurement, and returns the bytes that the next
 /// flush frees.
-pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize, unflushed: impl Fn() -> usize) {
+pub async fn enforce(
+    threads: Threads,
+    mut limit_caches: impl FnMut(usize) -> usize,
+    unflushed: impl Fn() -> usize,
+) {
     let limit = BUDGET.limit();
     metrics::MEMORY_LIMIT.set(i64::try_from(limit).unwrap_or(i64::MAX));
     let gauges =
@@ -69,7 +78,7 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize, unflushed: im
         smallest = size.min(smallest);
         let has_ended_burst = passing == 0 && size > smallest + smallest / 16;
         if is_short || size > limit / 2 || has_ended_burst {
-            blocking(|| mi_collect(true)).await;
+            release_free_pages(&threads).await;
             (passing, size) = (passing.max(unflushed()), process_memory::used());
             smallest = size;
         }
@@ -94,4 +103,18 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize, unflushed: im
         let interval = Duration::from_secs_f64(free as f64 / MAX_GROWTH);
         tokio::time::sleep(interval.clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
     }
+}
+
+/// Returns the allocator's free pages to the kernel, so that they do not count as data. Only its owner can release a
+/// page, and an idle thread never does.
+async fn release_free_pages(threads: &Threads) {
+    // Most free pages have no owner. Releasing them can take long, so a blocking thread goes first.
+    blocking(|| mi_collect(true)).await;
+
+    let collect = |thread| task::spawn_on("release memory", thread, async { mi_collect(true) });
+    let collections = threads.serving().chain([&threads.consensus]).map(collect);
+    // A busy thread must not delay the measurement. The next round asks it again.
+    tokio::time::timeout(RELEASE_TIMEOUT, join_all(collections))
+        .await
+        .ok();
 }

@@ -11,6 +11,7 @@ use kv_net::dns::SrvRecord;
 use kv_net::{Bound, Dialer, Settings, Url, tls};
 use kv_runtime::signals::{ShutdownCause, Signals};
 use kv_runtime::telemetry::raw;
+use kv_runtime::threads::Threads;
 use kv_runtime::{notify_init, task, telemetry};
 use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
@@ -134,7 +135,10 @@ async fn discover(
 async fn run(mut start: Start) -> Result<ShutdownCause, Failure> {
     discover(&start.discovery, &mut start.endpoints).await?;
     kv_overload::set_limit(Some(start.memory_limit).filter(|bytes| *bytes > 0));
-    let _memory = task::spawn("memory", kv_overload::enforce(|_| 0, || 0));
+    let _memory = task::spawn(
+        "memory",
+        kv_overload::enforce(Threads::current(), |_| 0, || 0),
+    );
     let mut signals = Signals::new()?;
     let tls = acceptor(&start)?;
     let scheme = if tls.is_some() { "https" } else { "http" };

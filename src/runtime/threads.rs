@@ -31,6 +31,9 @@ const CONSENSUS: &str = "consensus";
 /// the reserved file descriptors.
 pub const MAX_CONNECTION_THREADS: usize = 32;
 
+/// An idle blocking thread ends after this time. Until then, it keeps its free memory, which counts against the limit.
+const BLOCKING_IDLE_TIME: Duration = Duration::from_secs(2);
+
 #[derive(Clone)]
 pub struct Threads {
     pub main: Handle,
@@ -106,6 +109,7 @@ pub fn runtime() -> io::Result<Runtime> {
     Builder::new_current_thread()
         .enable_all()
         .thread_name("blocking")
+        .thread_keep_alive(BLOCKING_IDLE_TIME)
         .on_thread_start(seed_random_numbers)
         .build()
 }

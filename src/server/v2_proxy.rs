@@ -19,6 +19,7 @@ use kv_metrics as metrics;
 use kv_net::{Bound, Dialer, Remote, RequestBody, Settings, Target, Url};
 use kv_raft::InitialCluster;
 use kv_runtime::signals::{ShutdownCause, Signals};
+use kv_runtime::threads::Threads;
 use kv_runtime::{notify_init, task};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -129,7 +130,10 @@ pub(crate) async fn run(
         let serve = kv_net::serve(bound, proxy.clone(), settings, stop.clone());
         listeners.spawn("client listener", serve);
     }
-    let _memory = task::spawn("memory", kv_overload::enforce(|_| 0, || 0));
+    let _memory = task::spawn(
+        "memory",
+        kv_overload::enforce(Threads::current(), |_| 0, || 0),
+    );
     notify_init();
     let refresh = refresh(&proxy, &tls.dialer, peers, &file);
     let ending = tokio::select! {

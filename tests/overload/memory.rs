@@ -7,6 +7,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::kv_client::KvClient;
@@ -23,7 +24,9 @@ use crate::harness::container::Container;
 use crate::harness::process::peak_of;
 use crate::harness::proxy::Proxy;
 use crate::harness::rpc::{create, put_random as put, range, watch};
-use crate::harness::{LONG_REQUESTS, Server, TempDir, eventually, inject_delay_async, scaled};
+use crate::harness::{
+    LONG_REQUESTS, Server, TempDir, eventually, eventually_within, inject_delay_async, scaled,
+};
 
 const VALUE_BYTES: usize = 100_000;
 
@@ -400,6 +403,34 @@ async fn a_member_at_its_limit_rejects_puts_and_accepts_deletions() {
         ..DeleteRangeRequest::default()
     };
     kv.delete_range(delete).await.expect("deletions still work");
+}
+
+/// These are the defaults in a container of 128 MiB, on machines with more and more processors.
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn writes_work_again_after_a_burst_with_any_number_of_threads() {
+    for threads in [1, 7, 32] {
+        let member = Container::start("memory-burst", 128, &[&format!("--threads={threads}")]);
+        for bytes in [300, 5000, 40_000, 100_000, 200_000, 300_000] {
+            let client = async |_| {
+                let mut kv = member.kv();
+                for key in ["a", "b", "c", "a"] {
+                    // The member may reject a part of the burst.
+                    kv.put(put(key, bytes)).await.ok();
+                }
+            };
+            join_all((0..64).map(client)).await;
+        }
+
+        // A put alone could slip in before the member has measured its memory.
+        let what = format!("a member with {threads} threads accepts writes");
+        eventually_within(Duration::from_secs(10), &what, async || {
+            let resident = metric(&member.server, "process_resident_memory_bytes").await;
+            let limit = metric(&member.server, "kv_memory_limit_bytes").await;
+            resident < limit * 0.95 && member.kv().put(put("small", 10)).await.is_ok()
+        })
+        .await;
+    }
 }
 
 /// A transaction that puts 128 keys. They are different for each `number`.

@@ -125,8 +125,9 @@ pub(crate) async fn watch_memory(node: Node, stop: CancellationToken) {
         process_memory::reserve(expiry);
         node.tables().buffered() as usize
     };
-    stop.run_until_cancelled(kv_overload::enforce(limit_cache, unflushed))
-        .await;
+
+    let enforce = kv_overload::enforce(node.threads().clone(), limit_cache, unflushed);
+    stop.run_until_cancelled(enforce).await;
 }
 
 /// Defragments the storage at startup if that frees at least the configured threshold.
