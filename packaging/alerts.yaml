@@ -42,6 +42,14 @@ groups:
           summary: "The disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B free"
           description: "Delete other files, or enlarge the disk: docs/guides/monitoring.md"
 
+      - alert: MemoryFull
+        expr: kv_memory_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} rejects writes for lack of memory"
+          description: "Raise --memory-limit, or delete keys and compact: docs/limits.md"
+
       - alert: Alarm
         expr: etcd_debugging_server_alarms > 0  # only exists while an alarm is raised
         labels: {severity: critical}

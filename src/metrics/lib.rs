@@ -267,6 +267,7 @@ table! {
     CLIENT_WAIT: CounterVec = real_counters("kv_client_wait_seconds_total", "Time that the calls of each client have waited for their turn", CLIENT);
     CLIENT_MEMORY: IntGaugeVec = gauges("kv_client_memory_bytes", "Memory that each client holds", CLIENT);
     MEMORY_LIMIT: IntGauge = gauge("kv_memory_limit_bytes", "The memory limit of this process");
+    MEMORY_FULL: IntGauge = gauge("kv_memory_full", "1 while the data takes 95 % of the memory limit. A member then rejects writes that add data");
     BUDGETS: GaugeVec = reals("kv_budget_used_bytes", "Memory used for clients, by what it is for", &["budget"]);
 }
 

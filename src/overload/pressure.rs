@@ -86,6 +86,7 @@ pub async fn enforce(
         data = data.clamp(size.saturating_sub(BUDGET.held.total()), size);
         let was_full = BUDGET.is_full();
         BUDGET.data.store(data.saturating_sub(passing), SeqCst);
+        metrics::MEMORY_FULL.set(BUDGET.is_full().into());
         if BUDGET.is_full() && !was_full {
             warn!(
                 "used-bytes" = size,

@@ -26,6 +26,7 @@ use crate::harness::proxy::Proxy;
 use crate::harness::rpc::{create, put_random as put, range, watch};
 use crate::harness::{
     LONG_REQUESTS, Server, TempDir, eventually, eventually_within, inject_delay_async, scaled,
+    shell,
 };
 
 const VALUE_BYTES: usize = 100_000;
@@ -403,6 +404,27 @@ async fn a_member_at_its_limit_rejects_puts_and_accepts_deletions() {
         ..DeleteRangeRequest::default()
     };
     kv.delete_range(delete).await.expect("deletions still work");
+}
+
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn doctor_names_a_member_that_keeps_rejecting_writes() {
+    let dir = TempDir::new("memory-doctor");
+    let flags = ["--memory-limit=96MiB", "--unsafe-no-fsync", LONG_REQUESTS];
+    let server = Server::start(dir.path(), &flags);
+    let mut kv = KvClient::new(server.channel());
+    let doctor = format!("kv doctor --endpoints={}", server.client_url());
+
+    // Each flush frees some memory, so the member is filled until that no longer helps.
+    let mut keys = (0..).map(|number| format!("{number}{}", "x".repeat(100_000)));
+    eventually("doctor reports the full memory", async || {
+        while kv.put(put(&keys.next().expect("a key"), 0)).await.is_ok() {}
+
+        let report = shell::run(&doctor, false);
+        !report.status.success()
+            && shell::text(&report).contains("rejects writes for lack of memory")
+    })
+    .await;
 }
 
 /// These are the defaults in a container of 128 MiB, on machines with more and more processors.

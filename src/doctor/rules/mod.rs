@@ -84,6 +84,7 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
     ("damaged", data::damaged),
     ("migration", data::migration),
     ("no-space", data::no_space),
+    ("memory-full", performance::memory_full),
     ("no-leader", consensus::no_leader),
     ("leaders-differ", consensus::leaders_differ),
     ("no-agreement", consensus::no_agreement),

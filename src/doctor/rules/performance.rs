@@ -126,6 +126,26 @@ pub(crate) fn proposals_wait(cluster: &Cluster) -> Vec<Finding> {
     })
 }
 
+/// Finds members whose memory is full in both samples. A burst can fill it for a moment.
+pub(crate) fn memory_full(cluster: &Cluster) -> Vec<Finding> {
+    each(cluster, |node, _, name| {
+        let samples = [&node.before, &node.metrics];
+        let stays_full = samples
+            .iter()
+            .all(|sample| sample.get("kv_memory_full") == Some(1.0));
+        let limit = human_size(node.metrics.get("kv_memory_limit_bytes")? as u64);
+
+        stays_full.then(|| {
+            finding(
+                Level::Broken,
+                format!("{name} rejects writes for lack of memory"),
+                format!("its data takes over 95% of the memory limit of {limit}"),
+                "Raise --memory-limit, or delete keys and compact. To find many or large keys:  kv du",
+            )
+        })
+    })
+}
+
 pub(crate) fn client_rejected(cluster: &Cluster) -> Vec<Finding> {
     each(cluster, |node, _, name| {
         let loads = Load::on([node]).into_iter();

@@ -78,6 +78,8 @@ fn show(cluster: &mut Cluster, before: &str, now: &str) {
     cluster.nodes[0].metrics = Metrics::parse(now);
 }
 
+const MEMORY_FULL: &str = "kv_memory_full 1\nkv_memory_limit_bytes 1e9\n";
+
 fn slow(cluster: &mut Cluster, metric: &str) {
     let lines = format!("{metric}_bucket{{le=\"0.001\"}} 50\n{metric}_bucket{{le=\"4\"}} 100\n");
     show(cluster, "", &lines);
@@ -380,6 +382,8 @@ fn each_rule_detects_its_condition() {
         }),
         (&[], |c| backup_uses(c, "work_seconds_total", "normal", 0.1)),
         (&[], |c| backup_uses(c, "work_seconds_total", "low", 0.9)),
+        (&["memory-full"], |c| show(c, MEMORY_FULL, MEMORY_FULL)),
+        (&[], |c| show(c, "kv_memory_full 0\n", MEMORY_FULL)),
         (&["client-rejected"], |c| {
             backup_uses(c, "rejected_total", "low", 3.0)
         }),
