@@ -43,7 +43,8 @@ fn lowest_memory_limit(root: &Path) -> Option<u64> {
 
     for line in read("proc/self/cgroup".as_ref()).lines() {
         let (mount, files, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [_, "", group] => ("sys/fs/cgroup", &["memory.max"][..], group),
+            // Above `memory.high`, the kernel slows a process down until it misses its heartbeats.
+            [_, "", group] => ("sys/fs/cgroup", &["memory.max", "memory.high"][..], group),
             [_, names, group] if names.split(',').any(|name| name == "memory") => (
                 "sys/fs/cgroup/memory",
                 &["memory.limit_in_bytes"][..],
@@ -222,6 +223,7 @@ mod tests {
         assert_eq!(write("proc/meminfo", "MemTotal:   8 kB\n"), Some(8192));
         assert_eq!(write("sys/fs/cgroup/a/b/memory.max", "max\n"), Some(8192));
         assert_eq!(write("sys/fs/cgroup/a/memory.max", "5000\n"), Some(5000));
+        assert_eq!(write("sys/fs/cgroup/a/b/memory.high", "4500\n"), Some(4500));
         // In a container, the root of the cgroup mount is the container's own cgroup.
         let version_1 = "sys/fs/cgroup/memory/memory.limit_in_bytes";
         assert_eq!(write(version_1, "4000\n"), Some(4000));
