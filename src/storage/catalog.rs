@@ -12,6 +12,7 @@
 //! - Opening changes its files, and a crash at that time can make them unreadable. So only a copy is ever reopened.
 //! - It can panic on damage once it has reused space. So a new database replaces the old one long before that.
 
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -146,11 +147,19 @@ fn sync_all(path: &Path) -> Result<()> {
 fn copy_all(from: &Path, to: &Path) -> Result<()> {
     let failed = |error| Fault::io("copy", from, error);
     if !from.is_dir() {
-        return fs::copy(from, to).map(drop).map_err(failed);
+        return copy_contents(from, to).map_err(failed);
     }
     fs::create_dir(to).map_err(failed)?;
     let copy = |path: &PathBuf| copy_all(path, &to.join(path.file_name().unwrap_or_default()));
     RealDisk.list(from)?.iter().try_for_each(copy)
+}
+
+/// `fs::copy` would also copy the mode, and some network file systems refuse `chmod`.
+fn copy_contents(from: &Path, to: &Path) -> io::Result<()> {
+    let mut source = fs::File::open(from)?;
+    let mut options = fs::OpenOptions::new();
+    let mut target = options.write(true).create_new(true).mode(0o600).open(to)?;
+    io::copy(&mut source, &mut target).map(drop)
 }
 
 fn fault(path: &Path, error: sled::Error) -> Fault {

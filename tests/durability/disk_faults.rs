@@ -20,6 +20,7 @@ use kv_api::etcdserverpb::{
 use tonic::{Code, Status};
 
 use crate::harness::files::{corrupt_files, files_below};
+use crate::harness::fuse_disk::LossyDisk;
 use crate::harness::{Server, TempDir, ask_until, block_on, eventually, wait_until};
 
 /// Puts keys `from..to` with `bytes` bytes each, until a put fails. Returns the number acknowledged, and the error.
@@ -530,4 +531,20 @@ async fn damaged_member_serves_on_until_a_second_copy_fits() {
     assert!(!small.log().contains("restarting this member"));
     fs::remove_file(&filler).expect("a filler");
     eventually("a repair", async || get(small, 0).await).await;
+}
+
+#[test]
+#[ignore = "full set: needs FUSE"]
+fn member_starts_and_restarts_on_a_file_system_that_refuses_chmod() {
+    let dir = TempDir::new("no-chmod");
+    let mut server = Server::prepare(dir.path(), &[]);
+    let disk = LossyDisk::mount(&server.data_dir());
+    disk.refuse_chmod();
+
+    for round in 0..2 {
+        server.restart();
+        let (_, error) = fill(&server, round, round + 1, 10);
+        assert!(error.is_none(), "{error:?}");
+        server.stop();
+    }
 }

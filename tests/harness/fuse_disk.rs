@@ -115,6 +115,7 @@ struct Tree {
     sync_duration: Duration,
     /// The syncs that wait while the disk hangs.
     hanging: Option<Vec<ReplyEmpty>>,
+    refuses_chmod: bool,
     /// Number of changes until the power fails.
     changes_left: u64,
     /// Chooses what survives a power cut.
@@ -133,6 +134,7 @@ impl Tree {
             next: ROOT + 1,
             sync_duration: Duration::ZERO,
             hanging: None,
+            refuses_chmod: false,
             changes_left: u64::MAX,
             random: Rng::with_seed(test_seed()),
         }
@@ -277,6 +279,11 @@ impl LossyDisk {
         Hang(self)
     }
 
+    /// Makes each later change of a file's mode fail, as on some network file systems.
+    pub fn refuse_chmod(&self) {
+        self.disk.tree().refuses_chmod = true;
+    }
+
     pub fn has_power(&self) -> bool {
         self.disk.tree().changes_left > 0
     }
@@ -343,6 +350,9 @@ impl Filesystem for Disk {
             return reply.error(Errno::EIO);
         };
         if let Some(mode) = mode {
+            if tree.refuses_chmod {
+                return reply.error(Errno::EPERM);
+            }
             tree.modes.insert(ino.0, (mode & 0o777) as u16);
         }
         if let (Some(size), Some(file)) = (size, tree.files.get_mut(&ino.0)) {
