@@ -62,13 +62,13 @@ test-all: test ## Add the Rust tests that are slow, or need FUSE, user namespace
 test-compat: ## Compare with etcd: SUITE=transcripts|go-client|clients|applications|kubernetes|migration [PROXY=1]
 	@tests/run compat $(SUITE)
 
-test-long: ## Run a long test: SUITE=sim|chaos|join|crash|bit-flips|growth|quota|soak|fuzz|parsers|memory|overload|archive|injected-bugs|upgrade|threads|arm
+test-long: ## Run a long test: SUITE=sim|chaos|join|crash|bit-flips|growth|quota|soak|fuzz|parsers|memory|overload|archive|injected-bugs|upgrade|threads|portable|arm
 	@tests/run long $(SUITE)
 
 test-console: ## Test the web console in Chromium
 	@tests/run console
 
-test-packaging: ## Test what is shipped: SUITE=image|host-names|dist|chart|monitoring|reference
+test-packaging: ## Test what is shipped: SUITE=image|host-names|macos|musl|dist|chart|monitoring|reference
 	@tests/run packaging $(SUITE)
 
 test-deploy: ## Follow the guides on machines in namespaces, as root: SUITE=systemd|containers|kubeadm|chart

@@ -32,13 +32,22 @@ jobs:
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0 kernel.yama.ptrace_scope=0
       - run: .ci/run
 
+  macos:
+    if: github.event_name != 'schedule'
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: make build test
+
   long:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
     strategy:
       fail-fast: false
       matrix:
-        suite: [sim injected-bugs, chaos join, crash bit-flips growth quota, soak memory overload, fuzz, parsers, archive, threads]
+        suite: [sim injected-bugs, chaos join, crash bit-flips growth quota, soak memory overload, fuzz, parsers, archive, threads, portable]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-go@v6

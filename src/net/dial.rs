@@ -212,6 +212,7 @@ impl Page {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")] // macOS has only one loopback address.
 mod tests {
     use super::*;
 

@@ -28,6 +28,7 @@ use crate::harness::{Server, TempDir, binary, block_on, eventually, wait_until, 
 
 /// Service managers and shells set a soft limit of 1024 open files, which a process has to raise itself.
 #[test]
+#[cfg(target_os = "linux")]
 fn open_file_limit_is_raised_to_the_hard_limit() {
     let dir = TempDir::new("files");
     let words = ["sh", "-c", "ulimit -S -n 200; exec \"$@\"", "sh"];

@@ -499,6 +499,7 @@ fn shows_both_clusters_when_lost_members_return_after_a_recovery() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
 fn reports_plaintext_passwords_and_the_corrupt_alarm() {
     let dir = TempDir::new("doctor-corrupt");
     let mut server = Server::prepare(dir.path(), &[]);
@@ -530,6 +531,7 @@ fn reports_plaintext_passwords_and_the_corrupt_alarm() {
 
 /// A command whose certificate is rejected must fail without waiting for its timeout, because a retry would fail too.
 #[test]
+#[cfg(target_os = "linux")]
 fn rejected_certificates_are_reported_at_once() {
     let dir = TempDir::new("doctor-tls");
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));

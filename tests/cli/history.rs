@@ -72,6 +72,7 @@ fn log_shows_a_deleted_prefix_in_one_line_without_expired_keys() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
 fn times_select_revisions() {
     // Each `kv` takes more than a millisecond, which is the resolution of the times.
     let fill = "kv put a 1; date +%FT%T.%3N%:z >then; kv get a; kv put a 2; kv put b 1";

@@ -7,6 +7,7 @@ use std::sync::mpsc;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
+use rustix::process::{Pid, test_kill_process};
 use serde_json::Value;
 
 use crate::harness::process::signal;
@@ -113,7 +114,8 @@ fn output_of(dir: &Path, word: &str, rest: &[&str]) -> String {
 }
 
 fn is_running(pid: u64) -> bool {
-    Path::new(&format!("/proc/{pid}")).exists()
+    let pid = Pid::from_raw(pid as i32).expect("a process ID");
+    test_kill_process(pid).is_ok()
 }
 
 /// Returns a `--base-port` flag with enough consecutive free ports for `members` members.

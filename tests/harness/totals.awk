@@ -15,8 +15,8 @@
 
 END {
     if (left) print "Left to `make test-all`:"
-    wrap = "sort | fmt -s -w 120"
+    wrap = "sort | fold -s -w 120"
     for (reason in count) printf "  %s (%d):%s\n", reason, count[reason], modules[reason] | wrap
     close(wrap)
-    printf "%d passed, %d failed%s\n", passed, failed, left ? ", " left " skipped" : ""
+    printf "%d passed, %d failed%s\n", passed, failed, (left ? ", " left " skipped" : "")
 }

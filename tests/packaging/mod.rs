@@ -4,4 +4,5 @@ mod features;
 mod generated_files;
 mod install;
 mod manifest;
+#[cfg(target_env = "gnu")]
 mod static_binary;

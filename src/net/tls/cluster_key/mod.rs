@@ -26,6 +26,7 @@ use super::verify::Trusted;
 use super::{Settings, Summary, files};
 
 #[cfg(test)]
+#[cfg(target_os = "linux")] // macOS has only one loopback address.
 mod tests;
 
 const FORMAT: &str = "kv1";
