@@ -2,7 +2,9 @@
 
 # `sudo make install` may not find rustc.
 TARGET  := $(or $(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p'),$(shell uname -m)-unknown-linux-gnu)
-RELEASE := target/$(TARGET)/release/kv
+# docs/internals/build.md describes the profiles.
+PROFILE := release
+RELEASE := target/$(TARGET)/$(PROFILE)/kv
 # KV can name a binary that is already built.
 BINARY  := $(or $(KV),$(RELEASE))
 CARGO   ?= cargo
@@ -20,8 +22,8 @@ FORMATS ?= tar deb rpm oci
 help: ## Print this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' Makefile
 
-build: ## Build the optimized binary
-	$(CARGO) build --release
+build: ## Build the optimized binary; PROFILE=dist optimizes all of it, as in a release
+	$(CARGO) build --profile $(PROFILE)
 
 run: build ## Build kv, and start one member with its data in ./default.etcd
 	@printf '\nWhen the server is listening, type in another terminal:\n\n    %s\n    %s\n    %s\n\n' \

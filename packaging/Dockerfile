@@ -4,8 +4,8 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN make build \
-    && make install DESTDIR=/out \
+RUN make build PROFILE=dist \
+    && make install PROFILE=dist DESTDIR=/out \
     && rm -r /out/usr/local/share \
     && install -d -m 700 /out/var/lib/etcd
 

@@ -1,5 +1,6 @@
 //! What a release contains: the static binary, the install script, the manifest, completions and man pages.
 
+mod docker_context;
 mod features;
 mod generated_files;
 mod install;
