@@ -24,8 +24,6 @@ pub mod help;
 pub mod parse;
 mod password;
 pub mod progress;
-pub mod table;
-pub mod terminal;
 mod voice;
 
 use std::fmt::Display;
@@ -39,6 +37,7 @@ pub use format::Format;
 pub use go_flag::GoFlag;
 pub use grid::Grid;
 pub use headers::show_headers;
+pub use kv_terminal::{self as terminal, Column, Table};
 pub use password::ask_password;
 use terminal::{Colour, Terminal};
 pub use voice::{OWN, Voice};

@@ -7,7 +7,7 @@ use kv_api::json;
 use kv_api::json::{Escape, ShowBytes};
 use kv_api::mvccpb::KeyValue;
 use kv_cmdline::terminal::{Colour, Terminal};
-use kv_cmdline::{Failure, Format, Grid, table};
+use kv_cmdline::{Failure, Format, Grid};
 use kv_text::{go, human_size};
 use prost::Message;
 use serde_json::Value;
@@ -143,13 +143,13 @@ pub fn render(
         Format::PrettyJson => page.line(format_args!("{:#}", value())),
         Format::Yaml => page.text = yaml(&value()).into_bytes(),
         Format::Table if options.terminal.is_none() => page.line(reply.table()),
-        Format::Table => page.line(table::draw(&reply.brief(), options.terminal)),
+        Format::Table => page.line(reply.brief().draw(options.terminal)),
         Format::Wide => {
             let width = usize::MAX;
             let unlimited = options
                 .terminal
                 .map(|terminal| Terminal { width, ..terminal });
-            page.line(table::draw(&reply.table(), unlimited));
+            page.line(reply.table().draw(unlimited));
         }
         Format::Protobuf => page.text = reply.protobuf(),
     }

@@ -7,8 +7,8 @@ use clap::{Args, ValueEnum};
 use futures_util::future::join_all;
 use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
 use kv_client::{Client, Config};
+use kv_cmdline::Grid;
 use kv_cmdline::terminal::Terminal;
-use kv_cmdline::{Grid, table};
 use kv_text::human_size;
 use serde::Serialize;
 use tonic::Code;
@@ -41,7 +41,7 @@ impl Status {
         let states = control::ask(dir, &Request(None)).await?;
         let reports = reports(states).await;
         let text = match self.write_out {
-            Form::Table => table::draw(&table(&reports), Terminal::output()),
+            Form::Table => table(&reports).draw(Terminal::output()),
             Form::Json => serde_json::to_string(&reports).map_err(|error| error.to_string())?,
         };
         kv_cmdline::say(text);

@@ -3,8 +3,8 @@
 use std::fmt::Write;
 
 use hdrhistogram::Histogram;
+use kv_cmdline::Grid;
 use kv_cmdline::terminal::Terminal;
-use kv_cmdline::{Grid, table};
 use kv_text::human_size;
 
 use super::{Outcome, Part};
@@ -38,7 +38,7 @@ pub(crate) fn text(outcome: &Outcome) -> String {
             ],
             rows: measured.iter().map(|part| figures(part)).collect(),
         };
-        let _ = writeln!(out, "{}", table::draw(&grid, terminal));
+        let _ = writeln!(out, "{}", grid.draw(terminal));
     }
     if let [only] = measured[..] {
         out.push('\n');
@@ -54,7 +54,7 @@ pub(crate) fn text(outcome: &Outcome) -> String {
             heading: &["MEMBER", "CPU", "MEMORY", "LOGGED", "LOG SYNC", "DB SIZE"],
             rows: members,
         };
-        let _ = writeln!(out, "\n{}", table::draw(&grid, terminal));
+        let _ = writeln!(out, "\n{}", grid.draw(terminal));
     }
     for part in &outcome.parts {
         for (message, count) in &part.report.errors {

@@ -14,7 +14,7 @@ use kv_api::mvccpb::KeyValue;
 use kv_client::Client;
 use kv_client::history::{Keys, bounds};
 use kv_cmdline::complete::keys::group;
-use kv_cmdline::{Failure, Format, Grid, Voice, progress, table, terminal};
+use kv_cmdline::{Failure, Format, Grid, Voice, progress, terminal};
 use kv_text::human_size;
 use serde_json::{Value, json};
 
@@ -298,7 +298,7 @@ impl Render for Report {
     }
 
     fn simple(&self, page: &mut Page) {
-        page.line(table::draw(&self.table(), None));
+        page.line(self.table().draw(None));
     }
 
     fn table(&self) -> Grid {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use kv_client::Config;
 use kv_cmdline::terminal::{Colour, Terminal};
-use kv_cmdline::{Failure, table, terminal};
+use kv_cmdline::{Failure, terminal};
 use kv_doctor::{Cluster, logged_in};
 
 use self::changes::Changes;
@@ -82,13 +82,13 @@ impl Top {
     /// Draws the members, and then the busiest prefixes and clients.
     fn tables(&self, cluster: &Cluster, changes: Option<&Changes>) -> String {
         let terminal = Terminal::output();
-        let mut text = table::draw(&members(cluster), terminal) + "\n";
+        let mut text = members(cluster).draw(terminal) + "\n";
         let clients = Some(clients(cluster)).filter(|grid| !grid.rows.is_empty());
         for mut grid in changes.map(Changes::take).into_iter().chain(clients) {
             if self.limit > 0 {
                 grid.rows.truncate(self.limit as usize);
             }
-            text += &format!("\n{}\n", table::draw(&grid, terminal));
+            text += &format!("\n{}\n", grid.draw(terminal));
         }
         text
     }

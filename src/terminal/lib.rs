@@ -1,8 +1,21 @@
-//! Terminal size, colours and line wrapping.
+//! Terminal size, colours, line wrapping and tables.
+//!
+//! A table can have millions of cells, so this crate is optimized in every profile, unlike the commands that use it.
+
+#![expect(
+    clippy::disallowed_methods,
+    reason = "this crate measures the standard streams"
+)]
+
+mod escape;
+mod table;
 
 use std::io;
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
+
+pub use escape::escape;
+pub use table::{Column, Table};
 
 /// Properties of the terminal that an output stream is connected to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +58,16 @@ impl Terminal {
                 .max(MIN_WIDTH),
             colours: !set("NO_COLOR") && !dumb,
         })
+    }
+
+    /// Returns the same terminal for a table that cuts nothing.
+    pub fn unlimited(self) -> Terminal {
+        let width = usize::MAX;
+        Terminal { width, ..self }
+    }
+
+    fn limit(self) -> Option<usize> {
+        (self != self.unlimited()).then_some(self.width)
     }
 
     /// Colours `text` if the terminal supports colours.
