@@ -61,6 +61,10 @@ fn main() -> ExitCode {
         "cert" => kv_cert::main(args),
         "discovery" => discovery::serve::main(args),
         "local" => kv_local::main(args.into_iter().skip(1)),
+        "version" if kv_ctl::asks_for_json(&args) => {
+            args.insert(1, "version".into());
+            kv_ctl::main(args)
+        }
         // A client command or flag implies `ctl`: `kv get key` is `kv ctl get key`.
         word if kv_ctl::is_command(word) && !about::is_command(word) || is_client_flag(word) => {
             args.insert(1, word.into());

@@ -13,7 +13,7 @@ use kv_base::{Fault, Reason, reason};
 use kv_client::Cause;
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Failure, Voice, progress, terminal};
-use kv_ctl::Globals;
+use kv_ctl::{Globals, Reporter};
 use kv_doctor::peer_objection;
 use kv_etcd_files::database::{Contents, Database};
 use kv_etcd_files::directory::{EtcdDirectory, Rules};
@@ -22,6 +22,7 @@ use kv_etcd_files::{DATABASE, ambiguity, database, dirs, import};
 use kv_net::{Dialer, tls};
 use kv_text::{format_duration, human_size};
 use kv_utl::saved::Saved;
+use serde_json::json;
 
 /// How many times `kv adopt check` tries to read the files of a running etcd before it reports an error. etcd may
 /// change them during a read.
@@ -52,7 +53,7 @@ pub(crate) struct Check {
 }
 
 impl Check {
-    pub(crate) async fn run(self, globals: &Globals) -> Result<(), Failure> {
+    pub(crate) async fn run(self, globals: &Globals, reporter: Reporter) -> Result<(), Failure> {
         let shown = self.path.display().to_string();
         let found = self.path.metadata();
         let found = found.map_err(|error| Reason::open(&shown, &error))?;
@@ -67,7 +68,8 @@ impl Check {
             } else {
                 ""
             };
-            return kv_cmdline::write(format!("kv accepts {shown}.{rest}\n").as_bytes());
+            let report = format!("kv accepts {shown}.{rest}");
+            return reporter.result(&report, json!({ "path": shown, "report": report }));
         }
         let bar = progress::time(Voice::Own, format!("reading {shown}"));
         let report = if found.is_dir() {
@@ -82,8 +84,9 @@ impl Check {
         bar.finish_and_clear();
         let report = report
             .map_err(|fault| Reason::from(fault).context(format!("cannot import {shown}")))?;
-        let report = format!("{shown} {}\n", report.join("\n"));
-        kv_cmdline::write(terminal::wrap(&report, Terminal::output()).as_bytes())
+        let report = format!("{shown} {}", report.join("\n"));
+        let text = terminal::wrap(&report, Terminal::output());
+        reporter.result(text.trim_end(), json!({ "path": shown, "report": report }))
     }
 }
 

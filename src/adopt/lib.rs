@@ -50,7 +50,7 @@ fn run(args: &[OsString]) -> Result<(), Failure> {
     let mut context = Context::new(Voice::Own, &line);
     match command {
         Command::Plan(plan) => driver::block_on(plan.run(&mut context)),
-        Command::Check(check) => driver::block_on(check.run(&globals)),
+        Command::Check(check) => driver::block_on(check.run(&globals, context.reporter())),
         Command::Follow(follow) => driver::block_on(follow.run(&mut context)),
     }
 }

@@ -9,12 +9,13 @@ use clap::Args;
 use futures_util::future::join_all;
 use kv_api::etcdserverpb::AlarmType;
 use kv_client::Config;
-use kv_cmdline::{Exit, Failure};
+use kv_cmdline::Failure;
 use kv_ctl::Context;
 use kv_doctor::Cluster;
 use kv_server::flags;
 use kv_server::flags::{Refusal, Request};
 use kv_text::{human_size, quote_for_shell as quote};
+use serde_json::json;
 
 /// The releases of etcd whose files kv reads.
 const RELEASES: [&str; 4] = ["3.4.", "3.5.", "3.6.", "3.7."];
@@ -56,9 +57,9 @@ impl Plan {
         let settings = context.settings()?.clone();
         let cluster = Cluster::sample(&settings.config).await;
         if cluster.runs_kv() {
-            return context.line(
-                "This cluster already runs kv. To return to etcd, see `kv utl export --help`.",
-            );
+            let text =
+                "This cluster already runs kv. To return to etcd, see `kv utl export --help`.";
+            return print(text, &[], context);
         }
         let members = members(&cluster, &settings.config).await;
         let mut text = format!("{}\n", cluster.summary().replace(char::is_control, "?"));
@@ -98,15 +99,20 @@ impl Plan {
                 "An alarm is raised, and would also block writes to kv; run `kv doctor`.".into(),
             );
         }
-        if !problems.is_empty() {
-            context.line(format_args!(
-                "{text}\nFix this first:\n  {}",
-                problems.join("\n  ")
-            ))?;
-            return Err(Failure::reported(Exit::Error));
+
+        if problems.is_empty() {
+            text += &next_steps(&members);
+        } else {
+            text += &format!("\nFix this first:\n  {}", problems.join("\n  "));
         }
-        context.write((text + &next_steps(&members)).as_bytes())
+        print(text.trim_end(), &problems, context)?;
+        Failure::reported_if(!problems.is_empty())
     }
+}
+
+fn print(report: &str, problems: &[String], context: &Context) -> Result<(), Failure> {
+    let json = json!({ "problems": problems, "report": report });
+    context.reporter().result(report, json)
 }
 
 /// Returns the steps that depend on the cluster. The guide has all others.

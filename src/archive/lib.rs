@@ -76,11 +76,12 @@ enum Command {
 impl Command {
     async fn run(self, context: &mut Context) -> std::result::Result<(), Failure> {
         let mut signals = Signals::new()?;
+        let reporter = context.reporter();
         match self {
             Command::Run(command) => command.run(context, signals).await,
             Command::Status(command) => until_signal(command.run(context), &mut signals).await,
-            Command::Restore(command) => until_signal(command.run(), &mut signals).await,
-            Command::Verify(command) => until_signal(command.run(), &mut signals).await,
+            Command::Restore(command) => until_signal(command.run(reporter), &mut signals).await,
+            Command::Verify(command) => until_signal(command.run(reporter), &mut signals).await,
         }
     }
 }

@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use kv_client::history::{self, Point};
 use kv_cmdline::Failure;
+use kv_ctl::Reporter;
 use kv_state::machine::founding::unused_revision;
 use kv_text::quote_for_shell;
 use kv_utl::scratch::Scratch;
+use serde_json::json;
 
 use super::catalog::{Catalog, Chain, History, Moment, start_of};
 use super::replay::Replayer;
@@ -40,7 +42,7 @@ pub(super) struct Restore {
 }
 
 impl Restore {
-    pub(super) async fn run(self) -> std::result::Result<(), Failure> {
+    pub(super) async fn run(self, reporter: Reporter) -> std::result::Result<(), Failure> {
         let to = self
             .to
             .map(|text| Point::parse(&text, &history::now()))
@@ -56,15 +58,22 @@ impl Restore {
             is_for_etcd,
             bump,
         } = restore(&self.location.open()?, &request, &self.file).await?;
+
+        let json = json!({
+            "path": self.file.to_string_lossy(),
+            "moment": moment,
+            "keys": keys,
+            "bump_revision": bump,
+        });
         let file = quote_for_shell(&self.file.to_string_lossy());
         let tool = if is_for_etcd { "etcdutl" } else { "kv utl" };
         let keys = kv_text::counted(keys as usize, "key");
-        kv_cmdline::say(format_args!(
+        let text = format!(
             "Restored {moment} to {file}: {keys}.\n\
              Next, on each member, with its --name, --data-dir and cluster flags:\n  \
              {tool} snapshot restore {file} --bump-revision={bump} --mark-compacted"
-        ));
-        Ok(())
+        );
+        reporter.result(text, json)
     }
 }
 

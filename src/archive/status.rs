@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use kv_cmdline::{Exit, Failure, Format};
+use kv_cmdline::{Exit, Failure};
 use kv_ctl::Context;
 use kv_text::format_duration;
 use serde_json::{Value, json};
@@ -32,7 +32,8 @@ pub(super) struct Status {
 
 impl Status {
     pub(super) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let format = context.format()?;
+        // Reject an unknown format.
+        context.format()?;
         let catalog = Catalog::read(&Bucket::open(&self.url)?).await?;
         if self.expect_empty {
             let is_empty = catalog.chains.is_empty() && catalog.broken.is_empty();
@@ -41,29 +42,15 @@ impl Status {
             return is_empty.then_some(()).ok_or_else(|| Failure::error(reason));
         }
         let (summary, problems) = (summary(&catalog), problems(&catalog, self.max_age));
-        match format {
-            Format::Simple => {
-                let problems = problems
-                    .iter()
-                    .map(|problem| format!("Problem: {problem}\n"));
-                kv_cmdline::show(&format!(
-                    "{}{summary}\n{}",
-                    periods(&catalog),
-                    String::from_iter(problems)
-                ));
-            }
-            Format::Json => {
-                let chains = Value::from_iter(catalog.chains.iter().map(to_json));
-                kv_cmdline::say(
-                    json!({"summary": summary, "problems": problems, "chains": chains}),
-                );
-            }
-            _ => {
-                return Err(Failure::feature(
-                    "status has no such format; use --write-out=simple or json",
-                ));
-            }
-        }
+
+        let lines = problems
+            .iter()
+            .map(|problem| format!("\nProblem: {problem}"));
+        let text = format!("{}{summary}{}", periods(&catalog), String::from_iter(lines));
+        let chains = Value::from_iter(catalog.chains.iter().map(to_json));
+        let json = json!({"summary": summary, "problems": problems, "chains": chains});
+        context.reporter().result(text, json)?;
+
         if problems.is_empty() {
             Ok(())
         } else {

@@ -368,7 +368,7 @@ async fn damage_fails_verify_and_restore() {
                     &name[..name.len().min(19)]
                 };
                 assert_has(
-                    &verify::verify(&fixture.archive, None)
+                    &verify::verify(&fixture.archive, None, Default::default())
                         .await
                         .unwrap_err()
                         .to_string(),
@@ -381,7 +381,9 @@ async fn damage_fails_verify_and_restore() {
             }
             fs::write(file, good).unwrap();
         }
-        verify::verify(&fixture.archive, None).await.unwrap();
+        verify::verify(&fixture.archive, None, Default::default())
+            .await
+            .unwrap();
     }
 }
 
@@ -467,7 +469,9 @@ async fn damaged_base_does_not_fail_the_previous_chain() {
     let catalog = fixture.catalog().await;
     assert!(catalog.chains[0].has_passed());
     assert_eq!(catalog.chains[0].test.as_ref().unwrap().compared_with, None);
-    verify::verify(&fixture.archive, Some(&good)).await.unwrap();
+    verify::verify(&fixture.archive, Some(&good), Default::default())
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -490,7 +494,11 @@ async fn forged_manifest_is_detected() {
     manifest.base.time_ms = time_ms(30);
     let forged = catalog::to_json(&path, &manifest);
     fixture.archive.bucket.put(&path, forged).await.unwrap();
-    assert!(verify::verify(&fixture.archive, None).await.is_err());
+    assert!(
+        verify::verify(&fixture.archive, None, Default::default())
+            .await
+            .is_err()
+    );
     assert_has(
         &fixture.restore(to(1)).await.unwrap_err(),
         &["cannot be decrypted"],

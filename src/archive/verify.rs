@@ -5,7 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use kv_client::history::Point;
 use kv_cmdline::Failure;
+use kv_ctl::Reporter;
 use kv_utl::scratch::Scratch;
+use serde_json::json;
 
 use super::bucket::Bucket;
 use super::catalog::{self, Catalog, Chain, MANIFEST, STARTED, TEST_PREFIX, Test};
@@ -30,8 +32,8 @@ pub(super) struct Verify {
 }
 
 impl Verify {
-    pub(super) async fn run(self) -> std::result::Result<(), Failure> {
-        verify(&self.location.open()?, self.chain.as_deref()).await
+    pub(super) async fn run(self, reporter: Reporter) -> std::result::Result<(), Failure> {
+        verify(&self.location.open()?, self.chain.as_deref(), reporter).await
     }
 }
 
@@ -39,6 +41,7 @@ impl Verify {
 pub(super) async fn verify(
     archive: &Archive,
     id: Option<&str>,
+    reporter: Reporter,
 ) -> std::result::Result<(), Failure> {
     let catalog = Catalog::read(&archive.bucket).await?;
     let broken = catalog.broken.iter().filter(|_| id.is_none());
@@ -47,15 +50,16 @@ pub(super) async fn verify(
     for chain in catalog.select(id)? {
         let next = comparable(archive, &catalog, chain);
         match test(archive, chain, next).await {
-            Ok(compared) => kv_cmdline::say(format_args!(
-                "{}: restorable up to revision {}{}",
-                chain.id,
-                chain.end.revision,
-                compared.map_or_else(String::new, |next| format!(
-                    ", and equal to the base of {}",
-                    next.id
-                ))
-            )),
+            Ok(compared) => {
+                let revision = chain.end.revision;
+                let equal_to = compared.map(|next| &next.id);
+                let mut text = format!("{}: restorable up to revision {revision}", chain.id);
+                if let Some(next) = equal_to {
+                    text += &format!(", and equal to the base of {next}");
+                }
+                let json = json!({ "chain": chain.id, "revision": revision, "equal_to": equal_to });
+                reporter.result(text, json)?;
+            }
             Err(error) => {
                 problems.push(error.to_string());
                 cause = cause.or(Failure::from(error).cause);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{ArgAction, Args, ValueEnum};
 use kv_client::{Client, Config};
 use kv_cmdline::terminal::Terminal;
-use kv_cmdline::{Failure, OWN, Voice, ask_password};
+use kv_cmdline::{Failure, OWN, Voice, ask_password, ask_password_on_stderr};
 use kv_net::{Dialer, tls};
 use kv_runtime::task;
 use kv_text::go;
@@ -121,6 +121,7 @@ pub(crate) struct Global {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Form {
     Simple,
+    Table,
     Json,
 }
 
@@ -128,7 +129,10 @@ impl Global {
     /// Prompts for the password if `--user` has none.
     pub(crate) fn complete(&mut self) -> Result<(), Failure> {
         if !self.user.is_empty() && !self.user.contains(':') {
-            let password = ask_password("Password: ")?;
+            let password = match self.write_out {
+                Form::Json => ask_password_on_stderr("Password: ")?,
+                _ => ask_password("Password: ")?,
+            };
             self.user = format!("{}:{password}", self.user);
         }
         Ok(())
@@ -169,7 +173,7 @@ impl Global {
     /// Returns true if `--sample` prints each second's line while the load runs.
     pub(crate) fn samples_live(&self) -> bool {
         let is_read = self.voice == Voice::Own && Terminal::output().is_some();
-        self.sample && is_read && self.write_out == Form::Simple
+        self.sample && is_read && self.write_out != Form::Json
     }
 
     /// Builds the client configuration, with the endpoints rotated to start at index `first`.

@@ -26,7 +26,7 @@ impl Format {
     };
 
     /// Returns the formats that a program has.
-    pub(crate) fn all(voice: Voice) -> impl Iterator<Item = Format> {
+    pub fn all(voice: Voice) -> impl Iterator<Item = Format> {
         let all = Format::ALL.into_iter();
         all.filter(move |format| voice == Voice::Own || format.base() == *format)
     }
@@ -47,6 +47,11 @@ impl Format {
             Format::Yaml => "yaml",
             Format::PrettyJson => "pretty-json",
         }
+    }
+
+    /// Returns true for JSON, and for the formats that have the same data.
+    pub fn is_json(self) -> bool {
+        self.base() == Format::Json
     }
 
     /// Returns the etcd format that one of kv's additional formats is based on, such as JSON for YAML.

@@ -38,7 +38,7 @@ pub use go_flag::GoFlag;
 pub use grid::Grid;
 pub use headers::show_headers;
 pub use kv_terminal::{self as terminal, Column, Table};
-pub use password::ask_password;
+pub use password::{ask_password, ask_password_on_stderr};
 use terminal::{Colour, Terminal};
 pub use voice::{OWN, Voice};
 

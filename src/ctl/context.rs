@@ -16,8 +16,10 @@ use kv_runtime::telemetry::{Level, tool};
 use kv_text::quote_bytes_for_shell;
 
 use crate::flags::{GivenFlags, Globals, variable_name};
+use crate::render;
 use crate::render::{Render, RenderOptions};
-use crate::{input, render};
+use crate::reporter::Reporter;
+use crate::tables::TableStyle;
 
 /// How long refused connections are retried, because a server that was just started may not be listening yet.
 const SERVER_START_TIMEOUT: Duration = Duration::from_secs(1);
@@ -125,7 +127,7 @@ impl Context {
             });
         }
         if globals.needs_password() {
-            config.password = Some(input::ask_password("Password: ")?);
+            config.password = Some(self.reporter().ask_password("Password: ")?);
         }
         Ok(Settings {
             globals,
@@ -273,8 +275,10 @@ impl Context {
     pub(crate) fn render_options(&mut self) -> Result<RenderOptions, Failure> {
         let terminal = Terminal::output().filter(|_| self.voice == Voice::Own);
         let is_default_format = !self.is_set("write-out");
+        let is_kv = self.voice == Voice::Own;
         let globals = &self.settings()?.globals;
         Ok(RenderOptions {
+            is_kv,
             is_default_format,
             hex: globals.hex,
             decode: globals.decode == "auto",
@@ -282,23 +286,34 @@ impl Context {
         })
     }
 
+    /// Returns `None` unless `kv` has been asked for a table.
+    pub(crate) fn table_style(&mut self) -> Result<Option<TableStyle>, Failure> {
+        Ok(TableStyle::new(self.format()?, self.render_options()?))
+    }
+
+    /// Returns the printer for sentences. It does not read the settings, so it never prompts for a password.
+    pub fn reporter(&self) -> Reporter {
+        let typed = self
+            .typed
+            .get("write-out")
+            .and_then(|values| values.last()?.to_str());
+        Reporter::new(
+            self.voice,
+            typed.unwrap_or(self.variable("ETCDCTL_WRITE_OUT")),
+        )
+    }
+
     /// Prints a reply in the `--write-out` format.
     pub(crate) fn print(&mut self, reply: &dyn Render) -> Result<(), Failure> {
-        let bytes = self.render(reply)?;
+        let bytes = render::render(reply, self.format()?, self.render_options()?)?;
         self.write(&bytes)
     }
 
-    /// Renders a reply in the `--write-out` format.
-    pub(crate) fn render(&mut self, reply: &dyn Render) -> Result<Vec<u8>, Failure> {
-        let (format, render_options) = (self.format()?, self.render_options()?);
-        render::render(reply, format, render_options)
-    }
-
-    pub fn line(&mut self, text: impl std::fmt::Display) -> Result<(), Failure> {
+    pub(crate) fn line(&mut self, text: impl std::fmt::Display) -> Result<(), Failure> {
         self.write(format!("{text}\n").as_bytes())
     }
 
-    pub fn write(&self, bytes: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn write(&self, bytes: &[u8]) -> Result<(), Failure> {
         kv_cmdline::write(bytes)
     }
 

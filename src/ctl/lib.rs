@@ -16,18 +16,22 @@ mod flags;
 mod input;
 mod long_call;
 mod render;
+mod reporter;
 mod shell;
+mod tables;
 mod v2;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
+pub use commands::version::print_version;
 pub use context::{Context, Settings};
 pub use flags::Globals;
 use kv_cmdline::help::Group;
 use kv_cmdline::{Exit, Failure, Voice, about, definition, driver, examples, parse};
 pub use render::{JsonStyle, Page, Render, RenderOptions, render};
+pub use reporter::Reporter;
 
 /// The command line.
 #[derive(Debug, Parser)]
@@ -146,6 +150,13 @@ pub fn is_command(name: &str) -> bool {
     let mut commands = program.get_subcommands();
     commands.any(|command| command.get_name() == name && !command.is_hide_set())
         || ALIASES.iter().any(|(alias, ..)| *alias == name)
+}
+
+/// Returns true if the global flags in `args`, or their variables, select JSON.
+pub fn asks_for_json(args: &[OsString]) -> bool {
+    let root = program(Voice::Own);
+    let line = parse::parse(&root, args);
+    line.is_ok_and(|line| Context::new(Voice::Own, &line).reporter().is_json())
 }
 
 /// Replaces an alias with its command. Under etcd's names, there are no aliases.

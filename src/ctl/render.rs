@@ -15,6 +15,8 @@ use serde_json::Value;
 /// Output options other than the format.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RenderOptions {
+    /// False under etcd's names.
+    pub is_kv: bool,
     pub hex: bool,
     /// Set if the output is a terminal. Control characters are then escaped.
     pub terminal: Option<Terminal>,
@@ -118,42 +120,58 @@ pub trait Render {
     }
 }
 
-/// Renders a reply. Fails if the reply does not support `format`.
+/// Renders a reply.
+///
+/// If the reply does not have `format`, etcd's programs fail. `kv` prints the simple format, because the command may
+/// already have changed data.
 pub fn render(
     reply: &dyn Render,
     format: Format,
     options: RenderOptions,
 ) -> Result<Vec<u8>, Failure> {
-    if !reply.formats().contains(&format.base()) {
+    let has = |format: Format| reply.formats().contains(&format.base());
+    let prefers_table = options.terminal.is_some() && options.is_default_format;
+    let format = if prefers_table && has(Format::Table) {
+        Format::Table
+    } else if has(format) {
+        format
+    } else if options.is_kv {
+        Format::Simple
+    } else {
         let message = format!("{} not supported as output format", format.name());
-        let hint = "This command does not have this format. Leave out -w, or try:  -w json";
-        return Err(Failure::feature(message).with_hint(hint));
-    }
-    let has_table = reply.formats().contains(&Format::Table);
-    let format = match options.terminal {
-        Some(_) if options.is_default_format && has_table => Format::Table,
-        _ => format,
+        return Err(Failure::feature(message));
     };
+
+    let terminal = options.terminal;
     let mut page = Page::new(options);
-    let value = || reply.json(JsonStyle::new(format, options));
     match format {
         Format::Simple => reply.simple(&mut page),
         Format::Fields => reply.fields(&mut page),
-        Format::Json => page.line(json::to_string(&value(), Escape::Html)),
-        Format::PrettyJson => page.line(format_args!("{:#}", value())),
-        Format::Yaml => page.text = yaml(&value()).into_bytes(),
-        Format::Table if options.terminal.is_none() => page.line(reply.table()),
-        Format::Table => page.line(reply.brief().draw(options.terminal)),
-        Format::Wide => {
-            let width = usize::MAX;
-            let unlimited = options
-                .terminal
-                .map(|terminal| Terminal { width, ..terminal });
-            page.line(reply.table().draw(unlimited));
+        Format::Json | Format::PrettyJson | Format::Yaml => {
+            let json = reply.json(JsonStyle::new(format, options));
+            page.text = encode(&json, format).into_bytes();
         }
+        Format::Table if terminal.is_some() => page.line(reply.brief().draw(terminal)),
+        Format::Table if options.is_kv => page.line(reply.table().escaped()),
+        Format::Table => page.line(reply.table()),
+        Format::Wide => page.line(reply.table().draw(terminal.map(Terminal::unlimited))),
         Format::Protobuf => page.text = reply.protobuf(),
     }
     Ok(page.text)
+}
+
+/// Encodes a value in one of the JSON formats, with a final newline.
+pub(crate) fn encode(value: &Value, format: Format) -> String {
+    match format {
+        Format::Yaml => yaml(value),
+        Format::PrettyJson => format!("{value:#}\n"),
+        _ => json::to_string(value, Escape::Html) + "\n",
+    }
+}
+
+/// Formats a key or a value for `--hex`.
+pub(crate) fn hex_escapes(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect()
 }
 
 fn yaml(json: &Value) -> String {
@@ -185,8 +203,7 @@ impl Page {
     /// Writes a key or value on its own line. With `--hex`, escapes every byte.
     pub(crate) fn raw(&mut self, bytes: &[u8]) {
         if self.options.hex {
-            let escaped = bytes.iter().map(|byte| format!("\\x{byte:02x}"));
-            self.line(escaped.collect::<String>());
+            self.line(hex_escapes(bytes));
         } else {
             self.verbatim(bytes);
         }

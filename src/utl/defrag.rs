@@ -6,6 +6,7 @@ use clap::Args;
 use kv_base::Fault;
 use kv_cmdline::{Failure, progress};
 use kv_text::{format_duration, human_size};
+use serde_json::json;
 use tracing::info;
 
 use super::Globals;
@@ -53,6 +54,8 @@ impl Defrag {
             took = format_duration(start.elapsed()),
             "finished defragmenting directory"
         );
-        Ok(())
+
+        let json = json!({ "data_dir": dir, "bytes_before": before, "bytes_after": after });
+        globals.reporter().json(json)
     }
 }

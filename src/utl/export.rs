@@ -11,6 +11,7 @@ use kv_raft::StoppedMember;
 use kv_state::machine::Machine;
 use kv_state::machine::command::DEFAULT_QUOTA_BYTES;
 use kv_text::{human_size, quote_for_shell};
+use serde_json::json;
 
 use super::{Globals, database};
 
@@ -66,19 +67,22 @@ impl Export {
         check_owner(&data_dir)?;
         let open = || StoppedMember::open(&data_dir, wal_dir.as_deref());
         let member = database::retry_while_in_use(globals.timeout, open)?;
-        kv_cmdline::say(format_args!(
+
+        let reporter = globals.reporter();
+        reporter.note(format_args!(
             "Member {:x} of cluster {:x}: the log ends at term {}, index {}.",
             member.identity.member_id,
             member.identity.cluster_id,
             member.last.term,
             member.last.index
-        ));
+        ))?;
+        let own_end = format!("{}:{}", member.last.term, member.last.index);
         if self.dry_run {
-            return Ok(());
+            return reporter.json(json!({ "log_end": own_end }));
         }
+
         // All members must be exported from the same log. etcd takes all exported entries as committed, so it cannot
         // reconcile different logs.
-        let own_end = format!("{}:{}", member.last.term, member.last.index);
         if !self.log_end.is_empty() && self.log_end != own_end {
             return Err(Failure::error(format!(
                 "cannot export this member: its log does not end at --log-end={}; export the member whose log does",
@@ -109,8 +113,14 @@ impl Export {
         };
         let dirs = export.directories(cluster_id, target);
         bar.finish_and_clear();
-        kv_cmdline::show(&summary(&machine, &dirs.map_err(database::into_fault)?));
-        Ok(())
+        let dirs = dirs.map_err(database::into_fault)?;
+
+        reporter.note(summary(&machine, &dirs).trim_end())?;
+        reporter.json(json!({
+            "log_end": own_end,
+            "revision": machine.store.revision(),
+            "data_dirs": Vec::from_iter(dirs.iter().map(|dir| dir.to_string_lossy())),
+        }))
     }
 }
 

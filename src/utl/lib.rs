@@ -19,7 +19,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use kv_cmdline::parse::Line;
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Exit, Failure, Format, Voice, about, driver, parse, progress, write};
-use kv_ctl::{Render, RenderOptions, render};
+use kv_ctl::{Render, RenderOptions, Reporter, print_version, render};
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::{Level, tool};
 use kv_text::go;
@@ -81,12 +81,17 @@ impl Globals {
     fn format(&self) -> Result<Format, Failure> {
         Format::parse(&self.write_out, self.voice)
     }
+
+    fn reporter(&self) -> Reporter {
+        Reporter::new(self.voice, &self.write_out)
+    }
 }
 
-/// Prints a reply. Fails if it does not support the `--write-out` format.
+/// Prints a reply in the `--write-out` format.
 fn print(reply: &dyn Render, globals: &Globals) -> Result<(), Failure> {
     let format = globals.format()?;
     let render_options = RenderOptions {
+        is_kv: globals.voice == Voice::Own,
         terminal: Terminal::output().filter(|_| globals.voice == Voice::Own),
         is_default_format: globals.is_default_format,
         ..RenderOptions::default()
@@ -132,9 +137,6 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
         Command::Migrate(command) => command.run(&globals),
         Command::Salvage(command) => command.run(&globals),
         Command::Snapshot(command) => command.run(&globals),
-        Command::Version => {
-            let (version, api) = (about::VERSION, about::API_VERSION);
-            write(format!("etcdutl version: {version}\nAPI version: {api}\n").as_bytes())
-        }
+        Command::Version => print_version("etcdutl", globals.reporter()),
     }
 }

@@ -6,6 +6,7 @@
 use clap::Args;
 use kv_cmdline::{Failure, Voice, about};
 use kv_state::cluster::Cluster;
+use serde_json::json;
 use tracing::info;
 
 use super::Globals;
@@ -121,7 +122,9 @@ impl Migrate {
                 }
             }
         }
-        Ok(())
+
+        let json = json!({ "data_dir": self.data_dir, "changed": false });
+        globals.reporter().json(json)
     }
 }
 

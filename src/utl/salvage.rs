@@ -26,6 +26,7 @@ use kv_storage::disk::{self, RealDisk};
 use kv_storage::tables::{Remains, Salvaged, Tables};
 use kv_storage::wal;
 use kv_text::{go, quote_for_shell};
+use serde_json::{Value, json};
 
 use super::scratch::{self, Scratch};
 use super::{Globals, database, saved};
@@ -68,12 +69,15 @@ impl Salvage {
         let bar = progress::time(globals.voice, format!("reading {}", data_dir.display()));
         let report = salvage(&snap, &wal, &self.file);
         bar.finish_and_clear();
-        kv_cmdline::write(report?.as_bytes())
+
+        let (text, json) = report?;
+        globals.reporter().note(text.trim_end())?;
+        globals.reporter().json(json)
     }
 }
 
-/// Writes the snapshot `file`, and returns the report.
-fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<String> {
+/// Writes the snapshot `file`, and returns the report as text and as JSON.
+fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
     kv_raft::check_pair(&RealDisk, wal, snap)?;
     let (remains, scratch) = (Remains::read(snap)?, Scratch::beside(file)?);
     let tables = Tables::open_offline(&scratch.join("tables"))?;
@@ -203,7 +207,7 @@ impl Losses {
         }
     }
 
-    fn report(&self, machine: &Machine, file: &str) -> String {
+    fn report(&self, machine: &Machine, file: &str) -> (String, Value) {
         let (revision, keys) = (machine.store.revision(), machine.store.live_keys());
         let (leases, users) = (machine.lessor.len(), machine.auth.users().len());
         let mut lost = Vec::new();
@@ -254,9 +258,18 @@ impl Losses {
         } else {
             " --bump-revision=1000000000 --mark-compacted"
         };
-        format!(
+        let text = format!(
             "Salvaged revision {revision} to {file}: {keys} keys, {leases} leases, {users} users.\n{text}\
              Next, with the member's --name and cluster flags:\n  kv utl snapshot restore {file} --data-dir=NEW{flags}\n"
-        )
+        );
+        let json = json!({
+            "revision": revision,
+            "keys": keys,
+            "leases": leases,
+            "users": users,
+            "auth_enabled": machine.auth.is_enabled(),
+            "lost": lost,
+        });
+        (text, json)
     }
 }

@@ -208,7 +208,9 @@ impl Restore {
                 "Restored. Start `kv server` with the member's usual flags, and:  --data-dir={data}"
             ));
         }
-        Ok(())
+
+        let json = json!({ "data_dir": data.to_string_lossy(), "keys": status.total_keys });
+        globals.reporter().json(json)
     }
 
     fn restore(&self) -> Result<kv_raft::Restore, Failure> {

@@ -134,7 +134,7 @@ fn undo_changes_nothing_without_confirmation() {
             0,
             "update a (it had another value then)\n  - 2\n  + 1\n",
         ),
-        ("kv undo a --yes -w table", 4, "not supported"),
+        ("kv undo a --yes -w xml", 4, "unsupported output format"),
         (&at_terminal("kv undo a", "n"), 1, "Nothing was changed."),
         ("kv undo a --prefix --yes", 128, "needs --to or --revision"),
         ("kv undo --to=2 --yes", 128, "needs a key"),

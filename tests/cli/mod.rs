@@ -11,6 +11,7 @@ mod error_messages;
 mod etcdctl;
 mod etcdutl;
 mod first_use;
+mod formats;
 mod guides;
 mod help_examples;
 mod history;

@@ -131,6 +131,10 @@ impl Fixture {
         Fixture { servers, dir }
     }
 
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
     /// Runs a shell line, and returns its exit code and its output.
     pub fn sh(&self, line: &str) -> (i32, String) {
         let endpoints = Vec::from_iter(self.servers.iter().map(Server::client_url)).join(",");

@@ -19,6 +19,7 @@ use kv_api::kvpb::{
 use kv_api::mvccpb::KeyValue;
 use kv_client::{Cause, Keys, Watcher};
 use kv_cmdline::{Failure, Voice, progress};
+use kv_ctl::Reporter;
 use kv_state::machine::follow::PROVISIONAL_TTL;
 use prost::Message;
 use tokio::time::Instant;
@@ -70,10 +71,16 @@ pub(crate) struct Follower {
     /// The CORRUPT alarm that this cut-over has raised on the source cluster, to mark it as replaced by the destination
     /// cluster.
     retired: Option<Fence>,
+    reporter: Reporter,
 }
 
 impl Follower {
-    pub(crate) async fn new(source: Side, target: Side, is_kv: bool) -> Result<Follower> {
+    pub(crate) async fn new(
+        source: Side,
+        target: Side,
+        is_kv: bool,
+        reporter: Reporter,
+    ) -> Result<Follower> {
         Ok(Follower {
             revision: Rc::new(Cell::new(target.revision().await?)),
             compacted: 1,
@@ -84,6 +91,7 @@ impl Follower {
             source,
             target,
             is_kv,
+            reporter,
         })
     }
 
@@ -132,10 +140,10 @@ impl Follower {
         if self.revision() > 1 && !self.source.has_compacted(self.revision()).await? {
             return Ok(());
         }
-        say(format_args!(
-            "Copying a snapshot of {} to {}.",
-            self.source, self.target
-        ));
+        say(
+            self.reporter,
+            format_args!("Copying a snapshot of {} to {}.", self.source, self.target),
+        );
         self.auth = self.source.auth_status(None).await?;
         let (mut snapshot, head) = Snapshot::download(&self.source).await?;
         // Copy the users before the keys, so that their permissions protect the keys from the start.
@@ -169,18 +177,24 @@ impl Follower {
             self.target.clone(),
             self.revision.clone(),
         );
-        say(format_args!(
-            "Following {source} from revision {}.",
-            revision.get()
-        ));
+        say(
+            self.reporter,
+            format_args!("Following {source} from revision {}.", revision.get()),
+        );
         if !cut_over.is_set.get() {
-            say(format_args!(
-                "To cut over:  kill -USR1 {}",
-                std::process::id()
-            ));
+            say(
+                self.reporter,
+                format_args!("To cut over:  kill -USR1 {}", std::process::id()),
+            );
         }
         let is_verified = Cell::new(false);
-        let compare = compare_periodically(&source, &target, &revision, &is_verified, cut_over);
+        let compare = compare_periodically(
+            (&source, &target),
+            &revision,
+            &is_verified,
+            cut_over,
+            self.reporter,
+        );
         let is_due = || cut_over.is_set.get() && is_verified.get();
         let follow = async {
             let mut has_reported_lag = false;
@@ -197,7 +211,10 @@ impl Follower {
                     return Ok(());
                 }
                 if was_due && !std::mem::replace(&mut has_reported_lag, true) {
-                    say("The cut-over waits until the copy keeps up with the source.");
+                    say(
+                        self.reporter,
+                        "The cut-over waits until the copy keeps up with the source.",
+                    );
                 }
                 let next_poll = polled + POLL_PAUSE.max((polled - start) * PAUSE_FACTOR);
                 while !is_due() && Instant::now() < next_poll {
@@ -516,7 +533,10 @@ impl Follower {
     }
 
     async fn copy_users(&self) -> Result<()> {
-        say("Copying users and roles from a new snapshot.");
+        say(
+            self.reporter,
+            "Copying users and roles from a new snapshot.",
+        );
         let (_, head) = Snapshot::download(&self.source).await?;
         self.replace_users(head.users).await
     }
@@ -530,21 +550,24 @@ impl Follower {
 /// Repeatedly compares the clusters at the destination's current `revision`. The first match sets `is_verified` and
 /// wakes a waiting cut-over. Returns only with an error.
 async fn compare_periodically(
-    source: &Side,
-    target: &Side,
+    (source, target): (&Side, &Side),
     revision: &Cell<i64>,
     is_verified: &Cell<bool>,
     cut_over: &Trigger,
+    reporter: Reporter,
 ) -> Result<()> {
     loop {
         let (start, at) = (Instant::now(), revision.get());
         let pause = match compare::compare(source, target, at).await {
             Ok(()) => {
                 let lag = source.revision().await? - revision.get();
-                say(format_args!(
-                    "Equal at revision {at}; the copy is {} revisions behind.",
-                    lag.max(0)
-                ));
+                say(
+                    reporter,
+                    format_args!(
+                        "Equal at revision {at}; the copy is {} revisions behind.",
+                        lag.max(0)
+                    ),
+                );
                 if !is_verified.replace(true) {
                     cut_over.changed.notify_one();
                 }

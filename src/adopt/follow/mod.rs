@@ -21,10 +21,11 @@ use kv_api::kvpb::follow_request::Step;
 use kv_base::os_text;
 use kv_client::Config;
 use kv_cmdline::{Exit, Failure};
-use kv_ctl::Context;
+use kv_ctl::{Context, Reporter};
 use kv_net::{Dialer, tls};
 use kv_runtime::os;
 use kv_runtime::signals::{Signals, is_under_nohup};
+use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -85,6 +86,7 @@ impl Follow {
             to,
             to_etcd: self.to_etcd,
             timeout: context.command_timeout()?,
+            reporter: context.reporter(),
             has_started: false,
             lock: None,
             renewer: None,
@@ -157,6 +159,7 @@ struct Migration {
     to_etcd: bool,
     /// How long a cut-over may block writes before it is cancelled.
     timeout: Duration,
+    reporter: Reporter,
     /// True once both clusters have responded. Until then, errors are not retried, because the flags may be wrong.
     has_started: bool,
     lock: Option<OwnedFd>,
@@ -194,7 +197,7 @@ impl Migration {
         if self.lock.is_none() {
             self.lock = Some(lock(&source)?);
         }
-        let retired = check_source(&source).await?;
+        let retired = check_source(&source, self.reporter).await?;
         let mut target = Side::connect(&self.to).await?;
         if !self.to_etcd {
             target.identify_copy().await?;
@@ -224,7 +227,8 @@ impl Migration {
         let fences = target.fences().await?;
         self.has_started = true;
         let following = Fence::new(Stage::Following, source.id);
-        let mut follower = Follower::new(source.clone(), target.clone(), is_kv).await?;
+        let mut follower =
+            Follower::new(source.clone(), target.clone(), is_kv, self.reporter).await?;
         if !retired.is_empty() {
             let is_ours = retired == [Fence::new(Stage::Retired, target.copy_id)];
             if is_ours && fences == [following] {
@@ -237,9 +241,10 @@ impl Migration {
                      accepts its clients, put it back into service:  kv ctl alarm disarm --endpoints={source}"
                 )));
             }
-            say(format_args!(
-                "The cut-over is complete. Move the clients to {target}."
-            ));
+            say(
+                self.reporter,
+                format_args!("The cut-over is complete. Move the clients to {target}."),
+            );
             return Ok(());
         }
         // Only a kv cluster that is new or already follows this source may receive a snapshot. kv itself checks that a
@@ -276,7 +281,7 @@ impl Migration {
 
     async fn cut_over(&mut self, follower: &mut Follower) -> Result<()> {
         let (source, target) = (follower.source.clone(), follower.target.clone());
-        say(format_args!("Blocking writes to {source}."));
+        say(self.reporter, format_args!("Blocking writes to {source}."));
         let (start, blocked) = (Instant::now(), Fence::new(Stage::Blocked, target.copy_id));
         self.blocked = Some(blocked);
         let drained = tokio::time::timeout(self.timeout, async {
@@ -295,11 +300,14 @@ impl Migration {
             .raise(Fence::new(Stage::Retired, target.copy_id))
             .await?;
         self.finish(follower).await?;
-        say(format_args!(
-            "Cut over at revision {} in {} ms. Move the clients to {target}.",
-            follower.revision(),
-            start.elapsed().as_millis()
-        ));
+        say(
+            self.reporter,
+            format_args!(
+                "Cut over at revision {} in {} ms. Move the clients to {target}.",
+                follower.revision(),
+                start.elapsed().as_millis()
+            ),
+        );
         Ok(())
     }
 
@@ -355,7 +363,7 @@ impl Migration {
 
 /// Returns the fences (CORRUPT alarms) that mark the source as replaced. If there are none, unblocks a source that an
 /// interrupted cut-over has left blocked.
-async fn check_source(source: &Side) -> Result<Vec<Fence>> {
+async fn check_source(source: &Side, reporter: Reporter) -> Result<Vec<Fence>> {
     let fences = source.fences().await?;
     let of = |stage| {
         fences
@@ -371,17 +379,20 @@ async fn check_source(source: &Side) -> Result<Vec<Fence>> {
     let retired: Vec<Fence> = of(Stage::Retired).collect();
     for fence in of(Stage::Blocked).filter(|_| retired.is_empty()) {
         source.clear(fence).await?;
-        say(format_args!(
-            "A cut-over was interrupted. {source} accepts writes again."
-        ));
+        say(
+            reporter,
+            format_args!("A cut-over was interrupted. {source} accepts writes again."),
+        );
     }
     Ok(retired)
 }
 
 /// Prints a line of progress. Unlike [`kv_cmdline::say`], it does not exit on a write error, because the command may still
 /// have to block or unblock a cluster.
-fn say(text: impl std::fmt::Display) {
-    kv_cmdline::write(format!("{text}\n").as_bytes()).ok();
+fn say(reporter: Reporter, text: impl std::fmt::Display) {
+    reporter
+        .result(&text, json!({ "message": text.to_string() }))
+        .ok();
 }
 
 /// Takes a lock, so that only one command on this machine follows this source.

@@ -86,16 +86,22 @@ impl Outcome {
     pub(crate) fn print(&self, global: &Global) -> Result<(), Failure> {
         if global.report_perfdash {
             for part in &self.parts {
-                kv_cmdline::say(etcd::save_for_perfdash(part)?);
+                let saved = etcd::save_for_perfdash(part)?;
+                match global.write_out {
+                    Form::Json => kv_cmdline::remark(saved),
+                    _ => kv_cmdline::say(saved),
+                }
             }
         }
+
+        let is_read = global.voice == Voice::Own && Terminal::output().is_some();
         if global.write_out == Form::Json {
             let lines = self
                 .parts
                 .iter()
                 .map(|part| json::line(part, &self.members));
             lines.for_each(kv_cmdline::say);
-        } else if self.is_ours || (global.voice == Voice::Own && Terminal::output().is_some()) {
+        } else if self.is_ours || is_read || global.write_out == Form::Table {
             kv_cmdline::show(&format!("{}{}", terminal::text(self), self.remarks));
         } else {
             for part in &self.parts {

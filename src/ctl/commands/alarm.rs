@@ -3,7 +3,8 @@
 use clap::{Args, Subcommand};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
-use kv_cmdline::{Failure, Format};
+use kv_cmdline::Column::{Name, State};
+use kv_cmdline::{Failure, Format, Table};
 use prost::Message;
 use serde_json::Value;
 
@@ -37,14 +38,19 @@ impl Alarm {
         };
         let get = request(AlarmAction::Get, AlarmMember::default());
         let raised = maintenance.alarm(get).await?;
-        let is_for_terminal =
-            context.render_options()?.terminal.is_some() && context.format()? == Format::Simple;
+
+        let is_text = matches!(context.format()?.base(), Format::Simple | Format::Table);
+        let is_for_terminal = is_text && context.render_options()?.terminal.is_some();
         if is_for_terminal && raised.alarms.is_empty() {
             return context.line("there are no alarms");
         }
         if let Command::List = self.command {
-            return context.print(&raised);
+            return match context.table_style()? {
+                Some(style) => style.print(&mut table(&raised.alarms)),
+                None => context.print(&raised),
+            };
         }
+
         let mut disarmed = AlarmResponse::default();
         for alarm in raised.alarms {
             let disarm = request(AlarmAction::Deactivate, alarm);
@@ -60,6 +66,15 @@ impl Alarm {
         }
         context.print(&disarmed)
     }
+}
+
+fn table(alarms: &[AlarmMember]) -> Table {
+    let mut table = Table::new(&[Name("MEMBER"), State("ALARM")]);
+    for alarm in alarms {
+        table.text(&format!("{:x}", alarm.member_id));
+        table.text(alarm.alarm().as_str_name());
+    }
+    table
 }
 
 /// Formats an alarm as etcdctl does. Omits a zero member ID and the type `NONE`.

@@ -7,6 +7,7 @@ use kv_api::etcdserverpb::{
     AuthUserGrantRoleRequest,
 };
 use kv_cmdline::Failure;
+use serde_json::json;
 
 use crate::context::Context;
 use crate::done::Summary;
@@ -37,11 +38,15 @@ impl Auth {
         match self.command {
             Command::Enable => {
                 enable(&auth).await?;
-                context.line("Authentication Enabled")
+                context
+                    .reporter()
+                    .result("Authentication Enabled", json!({ "enabled": true }))
             }
             Command::Disable => {
                 auth.disable(AuthDisableRequest {}).await?;
-                context.line("Authentication Disabled")
+                context
+                    .reporter()
+                    .result("Authentication Disabled", json!({ "enabled": false }))
             }
             Command::Status => {
                 let status = auth.status(AuthStatusRequest {}).await?;

@@ -15,6 +15,7 @@ use kv_cmdline::{Exit, Failure, Voice, progress};
 use kv_runtime::task;
 use kv_text::go;
 use parking_lot::Mutex;
+use serde_json::json;
 
 use crate::context::Context;
 
@@ -137,10 +138,12 @@ const TOO_SLOW: &str = "";
 /// Prints the errors of the writes. Returns true if there are none.
 fn print_errors(outcome: &Outcome, context: &mut Context) -> Result<bool, Failure> {
     if !outcome.errors.is_empty() {
-        context.line("FAIL: too many errors")?;
+        context.reporter().note("FAIL: too many errors")?;
     }
     for (error, count) in &outcome.errors {
-        context.line(format_args!("FAIL: ERROR({error}) -> {count}"))?;
+        context
+            .reporter()
+            .note(format_args!("FAIL: ERROR({error}) -> {count}"))?;
     }
     Ok(outcome.errors.is_empty())
 }
@@ -150,7 +153,7 @@ fn verdict(outcome: &Outcome, rate: u64, context: &mut Context) -> Result<(), Fa
     let mut good = print_errors(outcome, context)?;
     let mut line = |mark: &str, text: String| {
         good &= mark == PASS;
-        context.line(format_args!("{mark}{text}"))
+        context.reporter().note(format_args!("{mark}{text}"))
     };
     let throughput = outcome.rate() as u64 + 1;
     if outcome.rate() / rate as f64 > 0.9 {
@@ -173,7 +176,17 @@ fn verdict(outcome: &Outcome, rate: u64, context: &mut Context) -> Result<(), Fa
     } else {
         line(TOO_SLOW, format!("Stddev too high: {stddev:.6}s"))?;
     }
-    context.line(if good { "PASS" } else { "FAIL" })?;
+
+    let json = json!({
+        "passed": good,
+        "writes_per_second": throughput,
+        "slowest_seconds": slowest,
+        "stddev_seconds": stddev,
+        "errors": outcome.errors,
+    });
+    context
+        .reporter()
+        .result(if good { "PASS" } else { "FAIL" }, json)?;
     Failure::reported_if(!good)
 }
 
@@ -189,7 +202,7 @@ impl DataScale {
         let Some(before) = resident_memory(&endpoint).await else {
             return unreadable("before", context);
         };
-        context.line(format_args!(
+        context.reporter().note(format_args!(
             "Start data scale check for work load [{keys} key-value pairs, {VALUE_BYTES} bytes per key-value, {clients} concurrent clients]."
         ))?;
         let outcome = target.write(keys, None, clients).await;
@@ -198,18 +211,28 @@ impl DataScale {
         let Some(after) = after else {
             return unreadable("after", context);
         };
-        if !print_errors(&outcome, context)? {
+
+        let used_bytes = (after - before).max(0.0);
+        let passed = print_errors(&outcome, context)?;
+        context.reporter().json(json!({
+            "passed": passed,
+            "keys": keys,
+            "memory_bytes": used_bytes as u64,
+            "errors": outcome.errors,
+        }))?;
+        if !passed {
             return Err(Failure::reported(Exit::Error));
         }
-        let used = (after - before).max(0.0) / (1024.0 * 1024.0);
-        context.line(format_args!(
+
+        let used = used_bytes / (1024.0 * 1024.0);
+        context.reporter().note(format_args!(
             "PASS: Approximate system memory used : {used:.2} MB."
         ))
     }
 }
 
 fn unreadable(when: &str, context: &mut Context) -> Result<(), Failure> {
-    context.line(format_args!(
+    context.reporter().note(format_args!(
         "FAIL: Could not read process_resident_memory_bytes {when} the put operations."
     ))?;
     Err(Failure::reported(Exit::Error))
@@ -229,25 +252,33 @@ async fn clean_up(
     let deleted = target.client.kv().delete(request).await?;
     let revision = deleted.header.unwrap_or_default().revision;
     if flags.auto_compact {
-        context.line(format_args!("Compacting with revision {revision}"))?;
+        context
+            .reporter()
+            .note(format_args!("Compacting with revision {revision}"))?;
         let request = CompactionRequest {
             revision,
             physical: true,
         };
         target.client.kv().compact(request).await?;
-        context.line(format_args!("Compacted with revision {revision}"))?;
+        context
+            .reporter()
+            .note(format_args!("Compacted with revision {revision}"))?;
     }
     if flags.auto_defrag {
         for endpoint in context.settings()?.config.endpoints.clone() {
             let quoted = go::quote(endpoint.as_bytes());
-            context.line(format_args!("Defragmenting {quoted}"))?;
+            context
+                .reporter()
+                .note(format_args!("Defragmenting {quoted}"))?;
             let maintenance = context
                 .client_of(&endpoint)
                 .await?
                 .with_timeout(None)
                 .maintenance();
             maintenance.defragment(DefragmentRequest {}).await?;
-            context.line(format_args!("Defragmented {quoted}"))?;
+            context
+                .reporter()
+                .note(format_args!("Defragmented {quoted}"))?;
         }
     }
     Ok(())

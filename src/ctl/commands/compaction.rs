@@ -10,6 +10,7 @@ use kv_api::kvpb::RevisionAtRequest;
 use kv_client::Client;
 use kv_cmdline::{Failure, Voice, progress};
 use kv_text::go;
+use serde_json::json;
 
 use crate::arguments::text;
 use crate::context::Context;
@@ -45,7 +46,12 @@ impl Compaction {
             never = show_freed(&client, before, &bar) => match never {},
         };
         bar.finish_and_clear();
-        context.line(format_args!("compacted revision {revision}"))?;
+
+        let text = format!("compacted revision {revision}");
+        context
+            .reporter()
+            .result(text, json!({ "revision": revision }))?;
+
         if context.voice == Voice::Own
             && let Ok(left) = client.revision_at(RevisionAtRequest::default()).await
             && left.keep_history_ms > 0

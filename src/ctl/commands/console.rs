@@ -11,6 +11,7 @@ use clap::Args;
 use kv_client::Client;
 use kv_cmdline::Failure;
 use kv_net::{Bound, Url};
+use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
@@ -43,10 +44,9 @@ impl Console {
         aws_lc_rs::rand::fill(&mut random).map_err(|_| "cannot create a random token")?;
         let token = format!("{:032x}", u128::from_le_bytes(random));
         let port = bound.port().unwrap_or_default();
-        context.line(format_args!(
-            "http://127.0.0.1:{port}{}#token={token}",
-            kv_console::PATH
-        ))?;
+        let url = format!("http://127.0.0.1:{port}{}#token={token}", kv_console::PATH);
+        context.reporter().result(&url, json!({ "url": url }))?;
+
         let mode = if self.write {
             "It can change data."
         } else {

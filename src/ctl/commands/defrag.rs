@@ -5,6 +5,7 @@ use kv_api::etcdserverpb::DefragmentRequest;
 use kv_client::Client;
 use kv_cmdline::Failure;
 use kv_text::format_duration;
+use serde_json::json;
 
 use crate::commands::endpoint::endpoints;
 use crate::context::Context;
@@ -35,9 +36,10 @@ impl Defrag {
             let took = format_duration(outcome.took);
             match outcome.result {
                 Ok(client) => {
-                    context.line(format_args!(
-                        "Finished defragmenting etcd member[{endpoint}]. took {took}"
-                    ))?;
+                    context.reporter().result(
+                        format_args!("Finished defragmenting etcd member[{endpoint}]. took {took}"),
+                        json!({ "endpoint": endpoint, "took": took }),
+                    )?;
                     if let Some(before) = outcome.before
                         && let Some(after) = long_call::status(&client).await
                     {

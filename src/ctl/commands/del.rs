@@ -4,14 +4,15 @@ use std::ffi::OsString;
 use std::fmt;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::Args;
 use kv_api::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, RangeRequest};
 use kv_client::history::Keys;
-use kv_cmdline::{Failure, OWN, progress};
+use kv_cmdline::{Failure, Format, OWN, progress};
 use kv_text::counted;
 use kv_text::go;
 use prost::Message;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::commands::get::{check_range_flags, key_range};
 use crate::commands::history::print_undo_hint;
@@ -67,7 +68,7 @@ impl Del {
         let request = self.into_request().await?;
         if dry_run {
             let preview = Preview::find(&request, context).await?;
-            return context.line(preview);
+            return context.print(&preview);
         }
         if asks && !request.range_end.is_empty() {
             let preview = Preview::find(&request, context).await?;
@@ -110,7 +111,7 @@ impl Del {
 struct Preview {
     count: i64,
     /// The first `SAMPLE_KEYS` of the keys that would be deleted, to show to the user.
-    keys: Vec<String>,
+    keys: Vec<Bytes>,
 }
 
 impl Preview {
@@ -126,7 +127,7 @@ impl Preview {
         let keys = response.kvs.iter();
         Ok(Preview {
             count: response.count,
-            keys: keys.map(|kv| kv.key.escape_ascii().to_string()).collect(),
+            keys: keys.map(|kv| kv.key.clone()).collect(),
         })
     }
 }
@@ -136,12 +137,27 @@ impl fmt::Display for Preview {
         write!(f, "{} to delete", counted(self.count as usize, "key"))?;
         self.keys
             .iter()
-            .try_for_each(|key| write!(f, "\n  {key}"))?;
+            .try_for_each(|key| write!(f, "\n  {}", key.escape_ascii()))?;
         let others = self.count - self.keys.len() as i64;
         match others {
             0 => Ok(()),
             _ => write!(f, "\n  and {others} more"),
         }
+    }
+}
+
+impl Render for Preview {
+    fn formats(&self) -> &'static [Format] {
+        &[Format::Simple, Format::Json]
+    }
+
+    fn simple(&self, page: &mut Page) {
+        page.line(self);
+    }
+
+    fn json(&self, style: JsonStyle) -> Value {
+        let keys = Value::from_iter(self.keys.iter().map(|key| style.bytes(key)));
+        json!({ "count": self.count, "first_keys": keys })
     }
 }
 

@@ -1,8 +1,9 @@
 //! `doctor`: finds problems of a cluster, with evidence and a fix for each.
 
 use clap::Args;
+use kv_cmdline::Column::{Name, State, Text};
 use kv_cmdline::terminal::{Colour, Terminal};
-use kv_cmdline::{Failure, Format, progress, terminal};
+use kv_cmdline::{Failure, Format, Table, progress, terminal};
 use kv_doctor::{Cluster, Finding, Level};
 use serde_json::Value;
 
@@ -47,12 +48,21 @@ impl Doctor {
             ));
             findings.sort_by_key(|(_, finding)| finding.level);
         }
+
+        let style = context.table_style()?;
         let report = Report {
             findings,
             cluster,
-            terminal: Terminal::output(),
+            terminal: style.map_or_else(Terminal::output, |style| style.terminal),
         };
-        context.print(&report)?;
+        match style {
+            Some(style) if !report.findings.is_empty() => {
+                context.line(report.summary() + "\n")?;
+                style.print(&mut report.findings_table())?;
+            }
+            _ => context.print(&report)?,
+        }
+
         let is_broken = |(_, finding): &(_, Finding)| finding.level == Level::Broken;
         Failure::reported_if(report.findings.iter().any(is_broken))
     }
@@ -89,6 +99,38 @@ impl Report {
         text.trim_end().replace('\n', &below)
     }
 
+    fn summary(&self) -> String {
+        // The summary has the name of the leader, which can be any text.
+        let mut summary = String::new();
+        terminal::escape(self.cluster.summary().as_bytes(), &mut summary);
+        self.fit(&summary, 0)
+    }
+
+    /// Returns one row for each line of text. Side by side, three columns of sentences would be too narrow to read.
+    fn findings_table(&self) -> Table {
+        let mut table = Table::new(&[State("LEVEL"), Name("PART"), Text("TEXT")]);
+        let indent = "broken  evidence  ".len();
+        let next_line = format!("\n{}", " ".repeat(indent));
+
+        for (_, finding) in &self.findings {
+            let mut level = finding.level.name();
+            let parts = [
+                ("problem", &finding.problem),
+                ("evidence", &finding.evidence),
+                ("fix", &finding.fix),
+            ];
+            for (mut part, text) in parts {
+                for line in self.fit(text, indent).split(&next_line) {
+                    table.text(level);
+                    table.text(part);
+                    table.text(line);
+                    (level, part) = (" ", " ");
+                }
+            }
+        }
+        table
+    }
+
     fn colour(level: Level) -> Colour {
         match level {
             Level::Broken => Colour::Error,
@@ -104,7 +146,7 @@ impl Render for Report {
     }
 
     fn simple(&self, page: &mut Page) {
-        page.line(self.fit(&self.cluster.summary(), 0));
+        page.line(self.summary());
         if self.findings.is_empty() {
             let text = "No problems found.";
             page.line(Terminal::paint(self.terminal, Colour::Success, text));

@@ -103,7 +103,8 @@ async fn health(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
     let reports = Health(probes.join_all().await);
     context.print(&reports)?;
     // Print the errors separately, because the simple format and the table for a terminal omit them.
-    if context.format()? == Format::Simple || context.render_options()?.terminal.is_some() {
+    let is_simple = matches!(context.format()?, Format::Simple | Format::Protobuf);
+    if is_simple || context.render_options()?.terminal.is_some() {
         for report in reports.0.iter().filter(|report| !report.error.is_empty()) {
             kv_cmdline::remark(format_args!(
                 "{} is unhealthy: failed to commit proposal: {}",

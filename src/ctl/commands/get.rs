@@ -104,25 +104,31 @@ impl Get {
         if let Some(at) = at {
             request.revision = revision_at(&client, at).await?;
         }
+        let keys_only = request.keys_only;
         let kv = client.kv();
         let response = if stream {
             kv.range_stream(request).await?
         } else {
             kv.range(request).await?
         };
+
         let format = context.format()?;
+        let table_style = context.table_style()?;
         if count && format != Format::Fields {
             return Err(Failure::args(
                 "--count-only is only for `--write-out=fields`",
             ));
         }
-        if values && format != Format::Simple {
+        if values && format != Format::Simple && table_style.is_none() {
             return Err(Failure::args(
                 "print-value-only is only for `--write-out=simple`",
             ));
         }
+
         if values {
             context.print(&ValuesOnly(response))
+        } else if let Some(style) = table_style {
+            style.print_keys(&response.kvs, keys_only)
         } else {
             context.print(&response)
         }

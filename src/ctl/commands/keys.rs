@@ -34,14 +34,20 @@ impl Keys {
             ..history::Keys::prefix(&prefix).at(0)
         };
         let kv = context.client().await?.kv();
-        loop {
-            let page = kv.range(request.clone()).await?;
-            let has_more = next_page(&mut request, &page);
-            context.print(&Names(page))?;
-            if !has_more {
-                return Ok(());
+        let table_style = context.table_style()?;
+
+        // A table is printed at the end, because the longest key determines its columns.
+        let mut rows = Vec::new();
+        let mut has_more = true;
+        while has_more {
+            let mut page = kv.range(request.clone()).await?;
+            has_more = next_page(&mut request, &page);
+            match table_style {
+                Some(_) => rows.append(&mut page.kvs),
+                None => context.print(&Names(page))?,
             }
         }
+        table_style.map_or(Ok(()), |style| style.print_keys(&rows, request.keys_only))
     }
 }
 

@@ -2,21 +2,27 @@
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use futures_util::{StreamExt, stream};
+use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, LeaseLeasesResponse,
     LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest,
     ResponseHeader,
 };
-use kv_cmdline::{Exit, Failure, Format, Voice};
-use kv_text::go;
+use kv_client::Client;
+use kv_cmdline::Column::{Name, Number, Text};
+use kv_cmdline::{Exit, Failure, Format, Table, Voice};
+use kv_text::{format_duration, go};
 use prost::Message;
 use serde_json::{Map, Value, json};
 
 use crate::context::Context;
 use crate::done::Done;
 use crate::render::{JsonStyle, Page, Render, list_or_null};
+use crate::tables::CONCURRENT_REQUESTS;
 
 const TTL_HINT: &str = "The TTL is a number of seconds:  kv lease grant 60";
 
@@ -70,11 +76,7 @@ impl Lease {
             Command::Grant { ttl } => grant(&ttl.to_string_lossy(), context).await,
             Command::Revoke { lease } => revoke(&lease, context).await,
             Command::Timetolive(command) => time_to_live(command, context).await,
-            Command::List => {
-                let lease = context.client_without_timeout().await?.lease();
-                let response = lease.list().await.map_err(no_connection)?;
-                context.print(&response)
-            }
+            Command::List => list(context).await,
             Command::KeepAlive(command) => keep_alive(command, context).await,
         }
     }
@@ -103,14 +105,91 @@ async fn revoke(word: &OsStr, context: &mut Context) -> Result<(), Failure> {
     context.print(&Done::new(sentence, response.header))
 }
 
+async fn list(context: &mut Context) -> Result<(), Failure> {
+    let client = context.client_without_timeout().await?;
+    let response = client.lease().list().await.map_err(no_connection)?;
+
+    if let Some(style) = context.table_style()? {
+        let ids = Vec::from_iter(response.leases.iter().map(|lease| lease.id));
+        let mut table = table(&client, &ids).await?;
+        if !table.is_empty() {
+            return style.print(&mut table);
+        }
+    }
+    context.print(&response)
+}
+
+/// Returns a row for each of the leases that still exists.
+async fn table(client: &Client, ids: &[i64]) -> Result<Table, Failure> {
+    let columns = [
+        Name("ID"),
+        Number("GRANTED"),
+        Number("REMAINING"),
+        Number("KEY COUNT"),
+        Text("KEYS"),
+    ];
+    let mut table = Table::new(&columns);
+
+    let requests = stream::iter(ids).map(|id| inspect(client, *id));
+    let mut answers = requests.buffered(CONCURRENT_REQUESTS);
+    while let Some(answer) = answers.next().await {
+        let Remaining { keys, mut response } = answer.map_err(no_connection)?;
+        if has_expired(&response) {
+            continue;
+        }
+
+        table.text(&go::lease_id(response.id));
+        for seconds in [response.granted_ttl, response.ttl] {
+            table.text(&format_duration(Duration::from_secs(seconds.max(0) as u64)));
+        }
+        if keys {
+            response.keys.sort();
+            table.number(response.keys.len() as i64);
+            table.bytes(&response.keys.join(&b", "[..]));
+        } else {
+            table.text("");
+            table.text("(permission denied)");
+        }
+    }
+    Ok(table)
+}
+
+/// Returns the times of a lease, and its keys if the user may read all of them.
+async fn inspect(client: &Client, id: i64) -> kv_client::Result<Remaining> {
+    let lease = client.lease();
+    let ask = async |keys| -> kv_client::Result<Remaining> {
+        let response = lease
+            .time_to_live(LeaseTimeToLiveRequest { id, keys })
+            .await?;
+        Ok(Remaining { keys, response })
+    };
+    match ask(true).await {
+        Err(error) if error.is(ApiError::PermissionDenied) => ask(false).await,
+        answer => answer,
+    }
+}
+
+fn has_expired(response: &LeaseTimeToLiveResponse) -> bool {
+    response.granted_ttl == 0 && response.ttl == -1
+}
+
 async fn time_to_live(command: TimeToLive, context: &mut Context) -> Result<(), Failure> {
     let id = lease_id(&command.lease, context).await?;
     let request = LeaseTimeToLiveRequest {
         id,
         keys: command.keys,
     };
-    let lease = context.client_without_timeout().await?.lease();
-    let response = lease.time_to_live(request).await.map_err(no_connection)?;
+    let client = context.client_without_timeout().await?;
+
+    if let Some(style) = context.table_style()? {
+        let mut table = table(&client, &[id]).await?;
+        if !table.is_empty() {
+            return style.print(&mut table);
+        }
+    }
+
+    let response = client.lease().time_to_live(request).await;
+    let response = response.map_err(no_connection)?;
     context.print(&Remaining {
         keys: command.keys,
         response,
@@ -128,13 +207,15 @@ async fn keep_alive(command: KeepAlive, context: &mut Context) -> Result<(), Fai
     while let Some(response) = renewals.next().await {
         context.print(&response)?;
     }
-    match context.format()? {
-        Format::Simple => context.line(format_args!(
+
+    let is_text = context.format()? == Format::Simple || context.table_style()?.is_some();
+    if is_text {
+        context.line(format_args!(
             "lease {} expired or revoked.",
             go::lease_id(id)
-        )),
-        _ => Ok(()),
+        ))?;
     }
+    Ok(())
 }
 
 async fn lease_id(word: &OsStr, context: &mut Context) -> Result<i64, Failure> {
@@ -238,7 +319,7 @@ impl Render for LeaseGrantResponse {
 }
 
 struct Remaining {
-    /// True if `--keys` was given.
+    /// True if the keys were requested.
     keys: bool,
     response: LeaseTimeToLiveResponse,
 }
@@ -253,7 +334,7 @@ impl Render for Remaining {
             ..
         } = &self.response;
         let id = go::lease_id(*id);
-        if *granted_ttl == 0 && *ttl == -1 {
+        if has_expired(&self.response) {
             return page.line(format_args!("lease {id} already expired"));
         }
         let mut line =

@@ -18,7 +18,6 @@ use crate::arguments::text;
 use crate::commands::keys::next_page;
 use crate::context::Context;
 use crate::flags::login;
-use crate::input;
 
 /// Number of keys per range request while the existing keys are copied.
 const PAGE: i64 = 1000;
@@ -119,7 +118,7 @@ impl MakeMirror {
         let (dialer, asks) = Dialer::of_user(options).map_err(Failure::args)?;
         let (user, mut password) = login(&self.dest_user, &self.dest_password);
         if user.is_some() && password.is_none() && !self.dest_user.contains(':') {
-            password = Some(input::ask_password("Destination Password: ")?);
+            password = Some(context.reporter().ask_password("Destination Password: ")?);
         }
         Ok(kv_client::Config {
             endpoints: vec![self.destination.clone()],

@@ -4,15 +4,17 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::{Args, Subcommand};
+use futures_util::{StreamExt, stream};
 use kv_api::authpb::Permission;
 use kv_api::authpb::permission::Type;
+use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest, AuthRoleGetResponse,
     AuthRoleGrantPermissionRequest, AuthRoleListRequest, AuthRoleListResponse,
     AuthRoleRevokePermissionRequest,
 };
 use kv_client::prefix_end;
-use kv_cmdline::Failure;
+use kv_cmdline::{Column, Failure, Table};
 use kv_text::go;
 use prost::Message;
 use serde_json::Value;
@@ -21,6 +23,7 @@ use crate::arguments::text;
 use crate::context::Context;
 use crate::done::Done;
 use crate::render::{JsonStyle, Page, Render};
+use crate::tables::CONCURRENT_REQUESTS;
 
 /// Role related commands
 #[derive(Debug, Args)]
@@ -113,11 +116,19 @@ impl Role {
                 let response = auth
                     .role_get(AuthRoleGetRequest { role: role.clone() })
                     .await?;
-                context.print(&Granted { role, response })
+                let granted = Granted { role, response };
+                match context.table_style()? {
+                    Some(style) => style.print(&mut permissions_table(&[granted])),
+                    None => context.print(&granted),
+                }
             }
             Command::List => {
                 let auth = context.client_without_timeout().await?.auth();
-                context.print(&auth.role_list(AuthRoleListRequest {}).await?)
+                let response = auth.role_list(AuthRoleListRequest {}).await?;
+                match context.table_style()? {
+                    Some(style) => style.print(&mut roles_table(&auth, response.roles).await?),
+                    None => context.print(&response),
+                }
             }
             Command::GrantPermission(command) => command.run(context).await,
             Command::RevokePermission(command) => command.run(context).await,
@@ -196,6 +207,65 @@ impl Range {
 /// Replaces the empty key with `\0`, the smallest valid key.
 fn stored(key: Vec<u8>) -> Vec<u8> {
     if key.is_empty() { vec![0] } else { key }
+}
+
+/// Reads the roles, and returns the table of their permissions.
+pub(crate) async fn roles_table(
+    auth: &kv_client::Auth,
+    roles: Vec<String>,
+) -> Result<Table, Failure> {
+    let requests = stream::iter(roles).map(async |role| {
+        let request = AuthRoleGetRequest { role: role.clone() };
+        (role, auth.role_get(request).await)
+    });
+    let mut answers = requests.buffered(CONCURRENT_REQUESTS);
+
+    let mut roles = Vec::new();
+    while let Some((role, answer)) = answers.next().await {
+        let response = match answer {
+            // The role was deleted meanwhile, or it is root, which can be granted without being created.
+            Err(error) if error.is(ApiError::RoleNotFound) => AuthRoleGetResponse::default(),
+            answer => answer?,
+        };
+        roles.push(Granted { role, response });
+    }
+    Ok(permissions_table(&roles))
+}
+
+/// Returns a row for each permission, and one for each role without permissions.
+fn permissions_table(roles: &[Granted]) -> Table {
+    let mut table = Table::new(&["ROLE", "ACCESS", "SCOPE", "KEYS"].map(Column::Name));
+    for Granted { role, response } in roles {
+        let mut add_row = |access: &str, (scope, keys): (&str, Vec<u8>)| {
+            table.text(role);
+            table.text(access);
+            table.text(scope);
+            table.bytes(&keys);
+        };
+
+        if role == "root" {
+            add_row("readwrite", ("all", Vec::new()));
+        } else if response.perm.is_empty() {
+            add_row("none", ("", Vec::new()));
+        } else {
+            for permission in &response.perm {
+                let access = permission.perm_type().as_str_name().to_lowercase();
+                add_row(&access, scope(permission));
+            }
+        }
+    }
+    table
+}
+
+/// Returns the kind of a permission's range, and its keys as they were typed to grant it.
+fn scope(permission: &Permission) -> (&'static str, Vec<u8>) {
+    match (&permission.key[..], &permission.range_end[..]) {
+        (key, []) => ("key", key.into()),
+        ([] | [0], [0]) => ("all", Vec::new()),
+        (key, [0]) => ("from-key", key.into()),
+        (key, end) if prefix_end(key) == end => ("prefix", key.into()),
+        (key, end) => ("range", [b"[", key, b", ", end, b")"].concat()),
+    }
 }
 
 /// A role and its permissions.

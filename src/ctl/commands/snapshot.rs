@@ -19,6 +19,7 @@ use kv_cmdline::{Exit, Failure, OWN, Voice, progress};
 use kv_runtime::os;
 use kv_runtime::telemetry::{Level, tool};
 use kv_text::{format_duration, human_size};
+use serde_json::json;
 
 use crate::backup_source;
 use crate::context::Context;
@@ -67,11 +68,15 @@ impl Snapshot {
             }
         };
         let version = save(Path::new(&path), format, context).await?;
-        context.line(format_args!("Snapshot saved at {}", path.to_string_lossy()))?;
+
+        let path = path.to_string_lossy();
+        let mut text = format!("Snapshot saved at {path}");
         if !version.is_empty() {
-            context.line(format_args!("Server version {version}"))?;
+            text += &format!("\nServer version {version}");
         }
-        Ok(())
+        context
+            .reporter()
+            .result(text, json!({ "path": path, "version": version }))
     }
 }
 

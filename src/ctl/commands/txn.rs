@@ -13,7 +13,7 @@ use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::response_op::Response;
 use kv_api::etcdserverpb::{Compare, RequestOp, ResponseOp, TxnRequest, TxnResponse};
 use kv_client::history::Keys;
-use kv_cmdline::{Failure, Voice, help, parse, write};
+use kv_cmdline::{Failure, Voice, help, parse};
 use kv_text::go;
 use prost::Message;
 use serde_json::{Value, json};
@@ -60,7 +60,7 @@ impl Txn {
         let mut input = context.input();
         let prompt = |text: &str| {
             if self.interactive {
-                write(format!("{text}\n").as_bytes())
+                context.reporter().note(text)
             } else {
                 Ok(())
             }

@@ -3,15 +3,19 @@
 use std::io::BufRead;
 
 use clap::{Args, Subcommand};
+use futures_util::{StreamExt, stream};
 use kv_api::authpb::UserAddOptions;
+use kv_api::error::ApiError;
 use kv_api::etcdserverpb::*;
-use kv_cmdline::Failure;
+use kv_cmdline::{Column, Failure, Table};
 
 use crate::arguments::text;
-use crate::commands::role::Granted;
+use crate::commands::role::{Granted, roles_table};
 use crate::context::Context;
 use crate::done::{Done, Summary};
-use crate::input;
+use crate::tables::CONCURRENT_REQUESTS;
+
+const COLUMNS: [Column; 2] = [Column::Name("USER"), Column::Text("ROLES")];
 
 /// User related commands
 #[derive(Debug, Args)]
@@ -110,7 +114,10 @@ impl User {
                 let auth = context.client_without_timeout().await?.auth();
                 let response = auth.user_list(AuthUserListRequest {}).await?;
                 let users = response.users.clone();
-                context.print(&Summary::new(users, "AuthUserListResponse", response))
+                match context.table_style()? {
+                    Some(style) => style.print(&mut users_table(&auth, users).await?),
+                    None => context.print(&Summary::new(users, "AuthUserListResponse", response)),
+                }
             }
             Command::Passwd(command) => command.run(context).await,
             Command::GrantRole(UserRole { name: user, role }) => {
@@ -130,6 +137,29 @@ impl User {
             }
         }
     }
+}
+
+/// Reads the users, and returns the table of their roles. It omits a user that was deleted meanwhile.
+async fn users_table(auth: &::kv_client::Auth, users: Vec<String>) -> Result<Table, Failure> {
+    let requests = stream::iter(users).map(async |name| {
+        let request = AuthUserGetRequest { name: name.clone() };
+        (name, auth.user_get(request).await)
+    });
+    let mut answers = requests.buffered(CONCURRENT_REQUESTS);
+
+    let mut table = Table::new(&COLUMNS);
+    while let Some((name, answer)) = answers.next().await {
+        match answer {
+            Err(error) if error.is(ApiError::UserNotFound) => {}
+            answer => add_row(&mut table, &name, &answer?.roles),
+        }
+    }
+    Ok(table)
+}
+
+fn add_row(table: &mut Table, user: &str, roles: &[String]) {
+    table.text(user);
+    table.text(&roles.join(", "));
 }
 
 impl Add {
@@ -170,14 +200,25 @@ impl Get {
         let response = auth
             .user_get(AuthUserGetRequest { name: name.clone() })
             .await?;
+
+        if let Some(style) = context.table_style()? {
+            if self.detail && !response.roles.is_empty() {
+                return style.print(&mut roles_table(&auth, response.roles).await?);
+            }
+            let mut table = Table::new(&COLUMNS);
+            add_row(&mut table, &name, &response.roles);
+            return style.print(&mut table);
+        }
+
         if !self.detail {
             let roles = String::from_iter(response.roles.iter().map(|role| format!(" {role}")));
             let lines = [format!("User: {name}"), format!("Roles:{roles}")];
             return context.print(&Summary::new(lines, "AuthUserGetResponse", response));
         }
-        context.line(format_args!("User: {name}"))?;
+
+        context.reporter().note(format_args!("User: {name}"))?;
         for role in response.roles {
-            context.line("")?;
+            context.reporter().note("")?;
             let response = auth
                 .role_get(AuthRoleGetRequest { role: role.clone() })
                 .await?;
@@ -213,12 +254,14 @@ fn new_password(user: &str, ask: bool, context: &mut Context) -> Result<String, 
             .unwrap_or_default()
             .to_string());
     }
-    let first = input::ask_password(&format!("Password of {user}: "))?;
+    let first = context
+        .reporter()
+        .ask_password(&format!("Password of {user}: "))?;
     if first.is_empty() {
         return Err(Failure::args("empty password"));
     }
     let prompt = format!("Type password of {user} again for confirmation: ");
-    if input::ask_password(&prompt)? != first {
+    if context.reporter().ask_password(&prompt)? != first {
         return Err(Failure::args("given passwords are different"));
     }
     Ok(first)

@@ -3,8 +3,10 @@
 use clap::Args;
 use kv_cmdline::about::{API_VERSION, VERSION};
 use kv_cmdline::{Failure, Voice};
+use serde_json::json;
 
 use crate::context::Context;
+use crate::reporter::Reporter;
 
 /// Prints the version of etcdctl
 #[derive(Debug, Args)]
@@ -17,7 +19,13 @@ impl Version {
             Voice::Etcd => "etcdctl",
             Voice::Own => "kv ctl",
         };
-        context.line(format_args!("{name} version: {VERSION}"))?;
-        context.line(format_args!("API version: {API_VERSION}"))
+        print_version(name, context.reporter())
     }
+}
+
+/// Prints the release of etcd that the program `name` replaces. JSON also has kv's own version.
+pub fn print_version(name: &str, reporter: Reporter) -> Result<(), Failure> {
+    let text = format!("{name} version: {VERSION}\nAPI version: {API_VERSION}");
+    let json = json!({ "kv": env!("CARGO_PKG_VERSION"), "etcd": VERSION, "api": API_VERSION });
+    reporter.result(text, json)
 }

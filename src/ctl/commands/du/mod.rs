@@ -102,8 +102,12 @@ impl Du {
             status,
             retention,
         };
-        context.print(&report)?;
-        if matches!(context.format()?, Format::Simple | Format::Table) {
+
+        match context.table_style()? {
+            Some(style) => context.line(report.table().draw(style.terminal))?,
+            None => context.print(&report)?,
+        }
+        if !context.format()?.is_json() {
             let terminal = context.render_options()?.terminal;
             context.write(terminal::wrap(&report.summary(), terminal).as_bytes())?;
         }

@@ -7,10 +7,10 @@ use clap::Args;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_client::history;
 use kv_client::history::Keys;
-use kv_cmdline::Failure;
+use kv_cmdline::{Column, Failure};
 use serde_json::json;
 
-use super::{Output, Row, origin_json, print_record};
+use super::{Output, origin_json, print_record};
 use crate::commands::keys::next_page;
 use crate::context::Context;
 
@@ -30,26 +30,25 @@ impl Blame {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let keys = Keys::prefix(&self.prefix.unwrap_or_default().into_vec());
         let client = context.client().await?;
-        let mut output = Output::open(context, &client).await?;
+        let output = Output::open(context, &client).await?;
         let mut request = RangeRequest {
             limit: PAGE,
             keys_only: true,
             ..keys.at(0)
         };
+
+        let mut table = output.table(&[Column::Text("KEY")]);
+        let mut has_keys = false;
         loop {
             let page = client.kv().range(request.clone()).await?;
             let changes = Vec::from_iter(page.kvs.iter().map(|kv| (&kv.key[..], kv.mod_revision)));
             let origins = history::origins(&client, &changes).await?;
-            let mut rows = Vec::new();
+            has_keys |= !changes.is_empty();
             for (&(key, revision), origin) in changes.iter().zip(&origins) {
                 let origin = origin.as_ref();
                 if output.is_text {
-                    let text = output.name(key);
-                    rows.push(Row {
-                        revision,
-                        origin,
-                        text,
-                    });
+                    output.begin_row(&mut table, revision, origin);
+                    table.text(&output.name(key));
                 } else {
                     print_record(context, &|style| {
                         json!({
@@ -60,12 +59,13 @@ impl Blame {
                     })?;
                 }
             }
-            output.rows("KEY", &rows)?;
+            output.print(&mut table)?;
             if !next_page(&mut request, &page) {
                 break;
             }
         }
-        if output.is_text && output.widths.is_none() {
+
+        if output.is_text && !has_keys {
             kv_cmdline::remark("No key has this prefix.");
         }
         output.note_missing_origins();

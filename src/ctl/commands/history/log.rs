@@ -6,11 +6,11 @@ use std::os::unix::ffi::OsStringExt;
 use clap::Args;
 use kv_client::history::{Action, Feed, Filter, KeyChange, Keys, Point, Revision};
 use kv_client::{Client, history};
-use kv_cmdline::Failure;
+use kv_cmdline::{Column, Failure, Table};
 use kv_text::{go, human_size};
 use serde_json::{Value, json};
 
-use super::{Output, Row, limit, origin_json, point, print_record};
+use super::{Output, limit, origin_json, point, print_record};
 use crate::context::Context;
 use crate::render::JsonStyle;
 
@@ -66,7 +66,7 @@ impl Log {
         let action = self.action.as_deref().map(action).transpose()?;
         let most = limit(self.limit.unwrap_or(if since.is_some() { 0 } else { 20 }));
         let client = context.client().await?;
-        let mut output = Output::open(context, &client).await?;
+        let output = Output::open(context, &client).await?;
         if self.author.is_some() && !output.has_origins {
             return Err(format!("cannot use --author: {}", history::Error::NoTimes).into());
         }
@@ -89,15 +89,17 @@ impl Log {
                 .min(bounds.newest),
             None => bounds.newest,
         };
+
+        let mut table = output.table(&[Column::Text("CHANGE")]);
         if self.follow {
             output.note_missing_origins();
-            let print = |revisions: &[Revision]| print(revisions, &mut output, context);
+            let print = |revisions: &[Revision]| print(revisions, &output, &mut table, context);
             return follow(&client, &filter, (after, until), most, print).await;
         }
         let mut left = most;
         while left > 0 && until > after {
             let (page, next) = history::log(&client, &filter, after, until, left.min(PAGE)).await?;
-            print(&page, &mut output, context)?;
+            print(&page, &output, &mut table, context)?;
             (until, left) = (next, left - page.len());
         }
         let notes = [
@@ -167,7 +169,8 @@ async fn revision_before(client: &Client, since: Option<Point>) -> history::Resu
 
 fn print(
     revisions: &[Revision],
-    output: &mut Output,
+    output: &Output,
+    table: &mut Table,
     context: &mut Context,
 ) -> Result<(), Failure> {
     if !output.is_text {
@@ -175,18 +178,17 @@ fn print(
             .iter()
             .try_for_each(|revision| print_record(context, &|style| json(revision, style)));
     }
-    let mut rows = Vec::new();
+
     for revision in revisions {
         let origin = revision.origin.as_ref();
         let lease = origin.filter(|origin| origin.lease != 0);
         let lease = lease.map(|origin| format!(" (lease {})", go::lease_id(origin.lease)));
-        rows.extend(lines(revision, output).into_iter().map(|line| Row {
-            revision: revision.revision,
-            origin,
-            text: line + lease.as_deref().unwrap_or_default(),
-        }));
+        for line in lines(revision, output) {
+            output.begin_row(table, revision.revision, origin);
+            table.text(&(line + lease.as_deref().unwrap_or_default()));
+        }
     }
-    output.rows("CHANGE", &rows)
+    output.print(table)
 }
 
 fn lines(revision: &Revision, output: &Output) -> Vec<String> {

@@ -13,8 +13,9 @@ use jiff::{Timestamp, ZonedDateTime};
 use kv_api::kvpb::origin::Kind;
 use kv_client::history::{Origin, Point};
 use kv_client::{Client, history};
-use kv_cmdline::terminal::{Colour, Terminal};
-use kv_cmdline::{Failure, Format};
+use kv_cmdline::Column::{Name, Number};
+use kv_cmdline::terminal::Terminal;
+use kv_cmdline::{Column, Failure, Format, Table};
 use kv_text::go;
 pub(crate) use log::Log;
 use serde_json::{Value, json};
@@ -23,6 +24,7 @@ pub(crate) use versions::History;
 
 use crate::context::Context;
 use crate::render::{JsonStyle, Render};
+use crate::tables::TableStyle;
 
 /// At a terminal, keys and author names are cut off after this many bytes.
 const MAX_SHOWN_BYTES: usize = 200;
@@ -40,27 +42,17 @@ struct Output {
     now: ZonedDateTime,
     is_text: bool,
     has_origins: bool,
-    /// The widths of the first three columns of [`Output::rows`]. `None` before the heading is printed.
-    widths: Option<[usize; 3]>,
-}
-
-/// A line of `log` or `blame`.
-struct Row<'a> {
-    revision: i64,
-    origin: Option<&'a Origin>,
-    text: String,
+    table_style: Option<TableStyle>,
 }
 
 impl Output {
     async fn open(context: &mut Context, client: &Client) -> Result<Output, Failure> {
-        // Reject an unsupported format before anything is changed.
-        context.render(&Record(&|_| Value::Null))?;
         Ok(Output {
             terminal: Terminal::output(),
             now: history::now(),
-            is_text: context.format()? == Format::Simple,
+            is_text: !context.format()?.is_json(),
             has_origins: history::has_origins(client).await?,
-            widths: None,
+            table_style: context.table_style()?,
         })
     }
 
@@ -72,7 +64,9 @@ impl Output {
 
     /// Returns a key or a name as one line. It is quoted if it has unprintable characters.
     fn name(&self, bytes: &[u8]) -> String {
-        if self.terminal.is_some() && bytes.len() > MAX_SHOWN_BYTES {
+        // A table shortens its cells by itself.
+        let is_limited = self.terminal.is_some() && self.table_style.is_none();
+        if is_limited && bytes.len() > MAX_SHOWN_BYTES {
             return self.name(&bytes[..MAX_SHOWN_BYTES]) + "…";
         }
         let quoted = go::quote(bytes);
@@ -108,45 +102,39 @@ impl Output {
         parts.join(", ")
     }
 
-    /// Prints the next rows of a table. Columns only get wider, because earlier rows are already printed.
-    fn rows(&mut self, last_heading: &str, rows: &[Row<'_>]) -> Result<(), Failure> {
-        let cells = |row: &Row<'_>| {
-            let author = row.origin.map(|origin| match origin.kind() {
-                Kind::LeaseExpiry => "(expiry)".into(),
-                _ => self.name(history::author(origin).as_bytes()),
-            });
-            let cells = [
-                row.origin.and_then(|origin| self.time(origin)),
-                author.filter(|author| !author.is_empty()),
-            ];
-            let [time, author] = cells.map(|cell| cell.unwrap_or_else(|| "-".into()));
-            [row.revision.to_string(), time, author, row.text.clone()]
-        };
-        let mut lines = Vec::from_iter(rows.iter().map(cells));
-        let has_heading = self.widths.is_none() && !rows.is_empty();
-        if has_heading {
-            lines.insert(
-                0,
-                ["REVISION", "TIME", "AUTHOR", last_heading].map(String::from),
-            );
+    /// Returns a table that has the columns of [`Output::begin_row`], and then `others`.
+    fn table(&self, others: &[Column]) -> Table {
+        let mut columns = vec![Number("REVISION")];
+        if self.has_origins {
+            columns.extend([Name("TIME"), Name("AUTHOR")]);
         }
-        for line in &lines {
-            for (width, cell) in self.widths.get_or_insert_default().iter_mut().zip(line) {
-                *width = cell.chars().count().max(*width);
-            }
+        columns.extend(others);
+        Table::new(&columns)
+    }
+
+    fn begin_row(&self, table: &mut Table, revision: i64, origin: Option<&Origin>) {
+        table.number(revision);
+        if !self.has_origins {
+            return;
         }
-        let [left, middle, right] = self.widths.unwrap_or_default();
-        let mut page = String::new();
-        for (number, [revision, time, author, text]) in lines.iter().enumerate() {
-            let line = if self.has_origins {
-                format!("{revision:>left$}  {time:middle$}  {author:right$}  {text}")
-            } else {
-                format!("{revision:>left$}  {text}")
-            };
-            let bold = self.terminal.filter(|_| has_heading && number == 0);
-            page += &(Terminal::paint(bold, Colour::Bold, &line) + "\n");
+
+        let time = origin.and_then(|origin| self.time(origin));
+        let author = origin.map(|origin| match origin.kind() {
+            Kind::LeaseExpiry => "(expiry)".into(),
+            _ => self.name(history::author(origin).as_bytes()),
+        });
+        table.text(&time.unwrap_or_default());
+        table.text(&author.unwrap_or_default());
+    }
+
+    /// Prints the new rows of a table. Only `-w table` cuts them to the width of the terminal.
+    fn print(&self, table: &mut Table) -> Result<(), Failure> {
+        if table.is_empty() {
+            return Ok(());
         }
-        kv_cmdline::write(page.as_bytes())
+        let unlimited = self.terminal.map(Terminal::unlimited);
+        let terminal = self.table_style.map_or(unlimited, |style| style.terminal);
+        kv_cmdline::write(table.draw(terminal).as_bytes())
     }
 }
 

@@ -7,8 +7,9 @@ use clap::Args;
 use kv_api::mvccpb::KeyValue;
 use kv_client::history;
 use kv_client::history::{Action, Version};
-use kv_cmdline::Failure;
+use kv_cmdline::Column::{Name, Number, Text};
 use kv_cmdline::terminal::{Colour, Terminal};
+use kv_cmdline::{Failure, Table};
 use kv_text::{go, human_size};
 use serde_json::{Value, json};
 
@@ -16,6 +17,7 @@ use super::difference::difference;
 use super::{Output, limit, origin_json, print_record};
 use crate::context::Context;
 use crate::render::JsonStyle;
+use crate::tables::{TableStyle, add_lease};
 
 /// Number of versions that are fetched at a time before they are printed.
 const PAGE: usize = 100;
@@ -40,6 +42,9 @@ impl History {
         let key = self.key.into_vec();
         let client = context.client().await?;
         let output = Output::open(context, &client).await?;
+        let mut table =
+            output.table(&[Name("CHANGE"), Text("VALUE"), Number("SIZE"), Name("LEASE")]);
+
         let (mut until, mut left) = (0, limit(self.limit));
         let last_page = loop {
             let page = history::versions(&client, &key, until, left.min(PAGE)).await?;
@@ -48,6 +53,10 @@ impl History {
                 (until, left) = (version.revision - 1, left - 1);
                 if !output.is_text {
                     print_record(context, &|style| json(version, style))?;
+                    continue;
+                }
+                if let Some(style) = output.table_style {
+                    add_row(&mut table, version, &output, style);
                     continue;
                 }
                 let is_known = until >= page.bounds.oldest;
@@ -63,6 +72,8 @@ impl History {
                 break page;
             }
         };
+        output.print(&mut table)?;
+
         let oldest = last_page.bounds.oldest;
         let note = match until {
             _ if !output.is_text => return Ok(()),
@@ -80,6 +91,17 @@ impl History {
         output.note_missing_origins();
         Ok(())
     }
+}
+
+fn add_row(table: &mut Table, version: &Version, output: &Output, style: TableStyle) {
+    let kv = version.kv.as_ref();
+    let size = kv.map(|kv| human_size(kv.value.len() as u64));
+
+    output.begin_row(table, version.revision, version.origin.as_ref());
+    table.text(Action::of(kv).name());
+    style.add_value(table, kv.map_or(&[], |kv| &kv.value));
+    table.text(&size.unwrap_or_default());
+    add_lease(table, kv.map_or(0, |kv| kv.lease));
 }
 
 fn text(version: &Version, before: Option<KeyValue>, output: &Output) -> String {

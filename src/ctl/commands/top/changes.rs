@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use kv_client::history::Keys;
 use kv_client::{Client, Watcher};
-use kv_cmdline::Grid;
+use kv_cmdline::Column::{Number, Text};
 use kv_cmdline::complete::keys::group;
 use kv_runtime::task;
 use kv_runtime::task::Task;
-use kv_text::human_size;
 use parking_lot::Mutex;
+
+use super::sheet::Sheet;
+use super::sheet::Unit::{Bytes, Plain};
 
 /// Maximum number of prefixes that `top` counts changes for, to bound its memory. Changes below further prefixes are
 /// not counted.
@@ -45,16 +47,20 @@ impl Changes {
     }
 
     /// Returns the counts, busiest first, and resets them.
-    pub(crate) fn take(&self) -> Grid {
+    pub(crate) fn take(&self) -> Sheet {
         let counts = std::mem::take(&mut *self.counts.lock());
         let mut counts: Vec<(String, Traffic)> = counts.into_iter().collect();
         counts.sort_by(|a, b| (b.1, &a.0).cmp(&(a.1, &b.0)));
         let row = |(prefix, traffic): (String, Traffic)| {
-            let (changes, size) = (traffic.changes.to_string(), human_size(traffic.bytes));
-            vec![changes, size, prefix]
+            vec![traffic.changes.into(), traffic.bytes.into(), prefix.into()]
         };
-        Grid {
-            heading: &["CHANGES", "SIZE", "KEY PREFIX"],
+        Sheet {
+            name: "prefixes",
+            figures: &[
+                (Number("CHANGES"), "changes", Plain),
+                (Number("SIZE"), "bytes", Bytes),
+                (Text("KEY PREFIX"), "prefix", Plain),
+            ],
             rows: counts.into_iter().map(row).collect(),
         }
     }

@@ -3,49 +3,49 @@
 use std::collections::HashMap;
 
 use kv_api::etcdserverpb::StatusResponse;
-use kv_cmdline::Grid;
+use kv_cmdline::Column::{Name, Number, State};
 use kv_doctor::{Cluster, Load, MemberProbe};
-use kv_text::human_size;
+use serde_json::Value;
 
+use super::sheet::Sheet;
+use super::sheet::Unit::{Average, Bytes, Plain, Seconds, Share};
 use crate::commands::endpoint::role;
 
-pub(crate) fn members(cluster: &Cluster) -> Grid {
+pub(crate) fn members(cluster: &Cluster) -> Sheet {
     let row = |node: &MemberProbe| match &node.status {
         Some(status) => figures(cluster, node, status),
-        None => vec![node.endpoint.clone(), "no reply".into()],
+        None => vec![node.endpoint.clone().into(), "no reply".into()],
     };
     let alive = cluster.alive().map(|(node, _)| node);
     let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
-    Grid {
-        heading: &[
-            "MEMBER",
-            "ROLE",
-            "BEHIND",
-            "WRITES/S",
-            "WRITTEN/S",
-            "READS/S",
-            "P99 LATENCY",
-            "DB SIZE",
-            "CERT DAYS",
-            "LOG SYNC",
-            "CPU",
-            "MEMORY",
-            "WATCHERS",
-            "EVENTS/S",
-            "LEASES/S",
-            "VERSION",
-            "RAFT TERM",
+    Sheet {
+        name: "members",
+        figures: &[
+            (Name("MEMBER"), "member", Plain),
+            (State("ROLE"), "role", Plain),
+            (Number("BEHIND"), "entries_behind", Plain),
+            (Number("WRITES/S"), "writes_per_second", Plain),
+            (Number("WRITTEN/S"), "written_bytes_per_second", Bytes),
+            (Number("READS/S"), "reads_per_second", Plain),
+            (Number("P99 LATENCY"), "p99_latency_seconds", Seconds),
+            (Number("DB SIZE"), "db_bytes", Bytes),
+            (Number("CERT DAYS"), "certificate_days", Plain),
+            (Number("LOG SYNC"), "p99_log_sync_seconds", Seconds),
+            (Number("CPU"), "cpu_cores", Share),
+            (Number("MEMORY"), "memory_bytes", Bytes),
+            (Number("WATCHERS"), "watchers", Plain),
+            (Number("EVENTS/S"), "events_per_second", Plain),
+            (Number("LEASES/S"), "leases_per_second", Plain),
+            (Name("VERSION"), "version", Plain),
+            (Number("RAFT TERM"), "raft_term", Plain),
         ],
         rows: alive.chain(silent).map(row).collect(),
     }
 }
 
-fn figures(cluster: &Cluster, node: &MemberProbe, status: &StatusResponse) -> Vec<String> {
-    let rate = |name| {
-        node.rate(name)
-            .map_or(String::new(), |rate| format!("{rate:.0}"))
-    };
-    let now = |name| node.metrics.get(name);
+fn figures(cluster: &Cluster, node: &MemberProbe, status: &StatusResponse) -> Vec<Value> {
+    let rate = |name| Value::from(node.rate(name));
+    let now = |name| Value::from(node.metrics.get(name));
     let writes = node
         .rate("etcd_mvcc_put_total")
         .zip(node.rate("etcd_mvcc_delete_total"));
@@ -53,75 +53,71 @@ fn figures(cluster: &Cluster, node: &MemberProbe, status: &StatusResponse) -> Ve
         let seconds = node
             .metrics
             .quantile_of_at_least(1.0, name, 0.99, &node.before);
-        seconds.map_or(String::new(), |seconds| {
-            format!("{:.0} ms", seconds * 1000.0)
-        })
+        Value::from(seconds)
     };
     let newest = cluster.alive().map(|(_, status)| status.raft_index).max();
     let behind = newest
         .unwrap_or_default()
         .saturating_sub(status.raft_applied_index);
     let days = node.certificate_days().map(|(_, days)| days);
-    let memory = now("process_resident_memory_bytes");
+    let version = node.metrics.kv_version().unwrap_or(status.version.clone());
+
     vec![
-        cluster.name_of(node),
+        cluster.name_of(node).into(),
         role(status).into(),
-        behind.to_string(),
-        writes.map_or(String::new(), |(puts, deletes)| {
-            format!("{:.0}", puts + deletes)
-        }),
-        node.rate("etcd_debugging_mvcc_total_put_size_in_bytes")
-            .map_or(String::new(), |bytes| human_size(bytes.max(0.0) as u64)),
+        behind.into(),
+        writes.map(|(puts, deletes)| puts + deletes).into(),
+        rate("etcd_debugging_mvcc_total_put_size_in_bytes"),
         rate("etcd_mvcc_range_total"),
         slowest("etcd_server_request_duration_seconds"),
-        human_size(status.db_size.max(0) as u64),
-        days.map_or(String::new(), |days| format!("{days:.0}")),
+        status.db_size.into(),
+        days.into(),
         slowest("etcd_disk_wal_fsync_duration_seconds"),
-        node.rate("process_cpu_seconds_total")
-            .map_or(String::new(), |cpu| format!("{:.0}%", cpu * 100.0)),
-        memory.map_or(String::new(), |bytes| human_size(bytes as u64)),
-        now("etcd_debugging_mvcc_watcher_total").map_or(String::new(), |all| all.to_string()),
+        rate("process_cpu_seconds_total"),
+        now("process_resident_memory_bytes"),
+        now("etcd_debugging_mvcc_watcher_total"),
         rate("etcd_debugging_mvcc_events_total"),
         rate("etcd_debugging_lease_granted_total"),
-        node.metrics.kv_version().unwrap_or(status.version.clone()),
-        status.raft_term.to_string(),
+        version.into(),
+        status.raft_term.into(),
     ]
 }
 
 /// Returns who is served and who waits, summed over all members. etcd has no metric per client, so there it returns
 /// the methods.
-pub(crate) fn clients(cluster: &Cluster) -> Grid {
+pub(crate) fn clients(cluster: &Cluster) -> Sheet {
     let nodes = || cluster.alive().map(|(node, _)| node);
     if nodes().any(|node| node.metrics.has_prefix("etcd_") && !node.is_kv()) {
         return methods(cluster);
     }
     let row = |load: Load| {
         vec![
-            load.client,
-            load.priority,
-            format!("{:.0}", load.calls),
-            format!("{:.0}%", load.work * 100.0),
-            format!("{:.1}", load.waiting),
-            human_size(load.memory as u64),
-            format!("{:.0}", load.rejected),
+            load.client.into(),
+            load.priority.into(),
+            load.calls.into(),
+            load.work.into(),
+            load.waiting.into(),
+            load.memory.into(),
+            load.rejected.into(),
         ]
     };
-    Grid {
-        heading: &[
-            "CLIENT",
-            "PRIORITY",
-            "CALLS/S",
-            "WORK",
-            "WAITING",
-            "MEMORY",
-            "REJECTED/S",
+    Sheet {
+        name: "clients",
+        figures: &[
+            (Name("CLIENT"), "client", Plain),
+            (Name("PRIORITY"), "priority", Plain),
+            (Number("CALLS/S"), "calls_per_second", Plain),
+            (Number("WORK"), "working_threads", Share),
+            (Number("WAITING"), "waiting_calls", Average),
+            (Number("MEMORY"), "memory_bytes", Bytes),
+            (Number("REJECTED/S"), "rejected_per_second", Plain),
         ],
         rows: Load::on(nodes()).into_iter().map(row).collect(),
     }
 }
 
 /// Returns the requests per second of each method that was ever called, including those on streams.
-fn methods(cluster: &Cluster) -> Grid {
+fn methods(cluster: &Cluster) -> Sheet {
     let (metric, label) = ("grpc_server_msg_received_total", "grpc_method");
     let mut rates: HashMap<String, f64> = HashMap::new();
     for (node, _) in cluster.alive() {
@@ -137,9 +133,17 @@ fn methods(cluster: &Cluster) -> Grid {
     }
     let mut rates: Vec<(String, f64)> = rates.into_iter().collect();
     rates.sort_by(|a, b| b.1.total_cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
-    let row = |(method, rate): (String, f64)| vec![format!("{rate:.0}"), method];
-    Grid {
-        heading: &["CALLS/S", "METHOD (etcd does not name its clients)"],
+    let row = |(method, rate): (String, f64)| vec![rate.into(), method.into()];
+    Sheet {
+        name: "methods",
+        figures: &[
+            (Number("CALLS/S"), "calls_per_second", Plain),
+            (
+                Name("METHOD (etcd does not name its clients)"),
+                "method",
+                Plain,
+            ),
+        ],
         rows: rates.into_iter().map(row).collect(),
     }
 }

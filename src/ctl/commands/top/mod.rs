@@ -5,6 +5,7 @@
 
 mod changes;
 mod grids;
+mod sheet;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,11 +13,12 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use kv_client::Config;
 use kv_cmdline::terminal::{Colour, Terminal};
-use kv_cmdline::{Failure, terminal};
+use kv_cmdline::{Failure, Format, terminal};
 use kv_doctor::{Cluster, logged_in};
 
 use self::changes::Changes;
 use self::grids::{clients, members};
+use self::sheet::Sheet;
 use crate::context::Context;
 
 /// Delay between polls while no member answers.
@@ -57,10 +59,21 @@ impl Top {
             let client = context.client_without_timeout().await?;
             changes = Some(Changes::watch(&client, prefix).await?);
         }
-        if Terminal::output().is_none() || !context.is_interactive() {
+
+        let terminal = context
+            .table_style()?
+            .map_or_else(Terminal::output, |style| style.terminal);
+        let fits_screen = matches!(context.format()?, Format::Simple | Format::Table);
+        let is_live = fits_screen && terminal.is_some() && context.is_interactive();
+        if !is_live {
             let cluster = Cluster::sample(&logged_in(&config).await).await;
-            return context.write(self.tables(&cluster, changes.as_ref()).as_bytes());
+            let sheets = self.sheets(&cluster, changes.as_ref());
+            let json = sheets.iter().map(|sheet| (sheet.name, sheet.json()));
+            return context
+                .reporter()
+                .result(draw(&sheets, terminal).trim_end(), json.collect());
         }
+
         tokio::select! {
             failed = self.refresh(&config, changes.as_ref()) => failed,
             // End the line with the `^C` that the terminal has echoed.
@@ -74,24 +87,33 @@ impl Top {
         loop {
             let cluster;
             (cluster, login) = poll(config, login).await;
-            let text = summary(&cluster) + "\n" + &self.tables(&cluster, changes);
+
+            // The last column stays free, because the code that clears the rest of a line would erase it.
+            let terminal = Terminal::output().map(|terminal| Terminal {
+                width: terminal.width - 1,
+                ..terminal
+            });
+            let text = summary(&cluster) + "\n" + &draw(&self.sheets(&cluster, changes), terminal);
             kv_cmdline::write(overwrite(&text).as_bytes())?;
         }
     }
 
-    /// Draws the members, and then the busiest prefixes and clients.
-    fn tables(&self, cluster: &Cluster, changes: Option<&Changes>) -> String {
-        let terminal = Terminal::output();
-        let mut text = members(cluster).draw(terminal) + "\n";
-        let clients = Some(clients(cluster)).filter(|grid| !grid.rows.is_empty());
-        for mut grid in changes.map(Changes::take).into_iter().chain(clients) {
+    /// Returns the members, and then the busiest prefixes and clients.
+    fn sheets(&self, cluster: &Cluster, changes: Option<&Changes>) -> Vec<Sheet> {
+        let mut sheets = vec![members(cluster)];
+        let clients = Some(clients(cluster)).filter(|sheet| !sheet.rows.is_empty());
+        for mut sheet in changes.map(Changes::take).into_iter().chain(clients) {
             if self.limit > 0 {
-                grid.rows.truncate(self.limit as usize);
+                sheet.rows.truncate(self.limit as usize);
             }
-            text += &format!("\n{}\n", grid.draw(terminal));
+            sheets.push(sheet);
         }
-        text
+        sheets
     }
+}
+
+fn draw(sheets: &[Sheet], terminal: Option<Terminal>) -> String {
+    Vec::from_iter(sheets.iter().map(|sheet| sheet.draw(terminal))).join("\n")
 }
 
 /// Polls the cluster. This takes at least a second, so the caller needs no timer.
@@ -114,7 +136,10 @@ async fn poll(config: &Config, login: Option<Login>) -> (Cluster, Option<Login>)
 /// Returns the state of the cluster, and its alarms on a second line.
 fn summary(cluster: &Cluster) -> String {
     let terminal = Terminal::output();
-    let mut text = terminal::wrap(&cluster.summary(), terminal);
+    let mut state = String::new();
+    terminal::escape(cluster.summary().as_bytes(), &mut state);
+
+    let mut text = terminal::wrap(&state, terminal);
     let alarms = cluster
         .alarms
         .iter()

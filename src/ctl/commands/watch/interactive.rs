@@ -33,7 +33,6 @@ pub(super) async fn run(variables: Variables, context: &mut Context) -> Result<(
         .await?
         .with_required_leader()
         .watch();
-    let printer = Printer::new(context)?;
     let mut lines = lines(context)?;
     let mut watches = task::Set::default();
     loop {
@@ -51,6 +50,7 @@ pub(super) async fn run(variables: Variables, context: &mut Context) -> Result<(
         };
         match instruction(&line, &variables)? {
             Instruction::Watch(request, command) => {
+                let printer = Printer::new(&request, context)?;
                 let watcher = stream.start(request)?;
                 watches.spawn("print events", printer.follow(watcher, command));
             }

@@ -75,8 +75,8 @@ impl Watch {
             .await?
             .with_required_leader()
             .watch();
+        let printer = Printer::new(&request, context)?;
         let watcher = stream.start(request)?;
-        let printer = Printer::new(context)?;
         printer.follow(watcher, command).await?;
         Err(Failure::new(
             Exit::Interrupted,

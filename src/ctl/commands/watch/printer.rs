@@ -4,9 +4,10 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::WatchResponse;
+use kv_api::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kv_api::mvccpb::Event;
-use kv_cmdline::{Exit, Failure, Format};
+use kv_cmdline::Column::{Name, Number, Text};
+use kv_cmdline::{Exit, Failure, Format, Table};
 use kv_text::go;
 use prost::Message;
 use serde_json::{Value, json};
@@ -15,19 +16,32 @@ use crate::child::{exit_text, not_started};
 use crate::context::Context;
 use crate::render;
 use crate::render::{JsonStyle, Page, Render, RenderOptions};
+use crate::reporter::Reporter;
+use crate::tables::TableStyle;
+
+/// The initial widths of the table's columns, because later events are not known yet. They fit 80 columns.
+const RESERVED_WIDTHS: [(&str, usize); 3] = [("EVENT", "DELETE".len()), ("KEY", 24), ("VALUE", 16)];
 
 /// Prints watch responses in the `--write-out` format.
 #[derive(Clone, Copy)]
 pub(crate) struct Printer {
     format: Format,
     render_options: RenderOptions,
+    reporter: Reporter,
+    /// True if the table has a column for the previous value.
+    prev_kv: bool,
 }
 
 impl Printer {
-    pub(crate) fn new(context: &mut Context) -> Result<Printer, Failure> {
+    pub(crate) fn new(
+        request: &WatchCreateRequest,
+        context: &mut Context,
+    ) -> Result<Printer, Failure> {
         Ok(Printer {
             format: context.format()?,
             render_options: context.render_options()?,
+            reporter: context.reporter(),
+            prev_kv: request.prev_kv,
         })
     }
 
@@ -37,6 +51,7 @@ impl Printer {
         mut watcher: kv_client::Watcher,
         command: Vec<OsString>,
     ) -> Result<(), Failure> {
+        let mut table = self.empty_table();
         while let Some(response) = watcher.next().await {
             let (response, reason) = match response {
                 Ok(response) => {
@@ -56,14 +71,13 @@ impl Printer {
             };
             let revision = response.header.unwrap_or_default().revision;
             if reason.is_none() && response.events.is_empty() && revision != 0 {
-                kv_cmdline::write(format!("progress notify: {revision}\n").as_bytes())?;
+                self.reporter.note(format!("progress notify: {revision}"))?;
             }
             let shown = Shown {
                 canceled: reason.is_some(),
                 response,
             };
-            let text = render::render(&shown, self.format, self.render_options)?;
-            kv_cmdline::write(&text)?;
+            self.print(&shown, &mut table)?;
             if !command.is_empty() {
                 for event in &shown.response.events {
                     run(&command, event, revision).await?;
@@ -74,6 +88,42 @@ impl Printer {
             }
         }
         Ok(())
+    }
+
+    fn empty_table(self) -> Table {
+        let mut columns = vec![
+            Number("REVISION"),
+            Name("EVENT"),
+            Name("KEY"),
+            Text("VALUE"),
+        ];
+        if self.prev_kv {
+            columns.push(Text("PREVIOUS"));
+        }
+
+        let mut table = Table::new(&columns);
+        for (heading, width) in RESERVED_WIDTHS {
+            table.reserve(heading, width);
+        }
+        table
+    }
+
+    fn print(self, shown: &Shown, table: &mut Table) -> Result<(), Failure> {
+        let Some(style) = TableStyle::new(self.format, self.render_options) else {
+            return kv_cmdline::write(&render::render(shown, self.format, self.render_options)?);
+        };
+
+        for event in &shown.response.events {
+            let kv = event.kv.clone().unwrap_or_default();
+            table.number(kv.mod_revision);
+            table.text(event.r#type().as_str_name());
+            style.add_bytes(table, &kv.key);
+            style.add_value(table, &kv.value);
+            if self.prev_kv {
+                style.add_value(table, &event.prev_kv.clone().unwrap_or_default().value);
+            }
+        }
+        style.print(table)
     }
 }
 
