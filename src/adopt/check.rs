@@ -48,7 +48,7 @@ pub(crate) struct Check {
     path: PathBuf,
 
     /// Directory of etcd's log, if etcd runs with --wal-dir
-    #[arg(long, value_name = "string")]
+    #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
 }
 

@@ -123,7 +123,7 @@ struct Location {
     url: String,
 
     /// File with encryption keys, one in each line: the first encrypts, and all decrypt. To make one: openssl rand -hex 32
-    #[arg(long, value_name = "filename")]
+    #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
 }
 

@@ -29,15 +29,15 @@ pub(super) struct Restore {
     file: PathBuf,
 
     /// A revision, or a time such as '10 minutes ago', 14:05 or '2026-03-01 14:05' (default: the latest revision)
-    #[arg(long, value_name = "string")]
+    #[arg(long, value_name = "WHEN")]
     to: Option<String>,
 
     /// Use this chain; needed if several histories have that moment
-    #[arg(long, value_name = "string")]
+    #[arg(long, value_name = "ID")]
     chain: Option<String>,
 
     /// Format of the file: `etcd` can be restored by etcd 3.5 to 3.7 and by kv (default: that of the archived cluster)
-    #[arg(long, value_name = "string", value_parser = ["kv", "etcd"])]
+    #[arg(long, value_name = "FORMAT", value_parser = ["kv", "etcd"])]
     format: Option<String>,
 }
 

@@ -27,7 +27,7 @@ pub(super) struct Verify {
     location: Location,
 
     /// Test only this chain
-    #[arg(long, value_name = "string")]
+    #[arg(long, value_name = "ID")]
     chain: Option<String>,
 }
 

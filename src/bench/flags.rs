@@ -24,86 +24,106 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Flags of every load.
 #[derive(Args, Clone)]
 pub(crate) struct Global {
-    /// gRPC endpoints
+    /// Send the load to these members: host:port or URLs, separated by commas
     #[arg(
         long,
         global = true,
         action = ArgAction::Append,
         value_delimiter = ',',
+        value_name = "URLS",
         default_value = "127.0.0.1:2379"
     )]
     pub(crate) endpoints: Vec<String>,
 
-    /// Total number of gRPC connections
-    #[arg(long, global = true, default_value_t = 1)]
+    /// Open this many connections, which the clients share
+    #[arg(long, global = true, value_name = "N", default_value_t = 1)]
     pub(crate) conns: u64,
 
-    /// Total number of gRPC clients
-    #[arg(long, global = true, default_value_t = 1)]
+    /// Run this many clients, each with one request at a time
+    #[arg(long, global = true, value_name = "N", default_value_t = 1)]
     pub(crate) clients: u64,
 
-    /// use full floating point precision
+    /// Print the numbers of the plain report without rounding
     #[arg(long, global = true)]
     pub(crate) precise: bool,
 
-    /// 'true' to sample requests for every second
+    /// Also report throughput and latency for each second
     #[arg(long, global = true)]
     pub(crate) sample: bool,
 
-    /// log in as name[:password]; asks for a missing password
-    #[allow(rustdoc::broken_intra_doc_links, reason = "a help text")]
-    #[arg(long, global = true, default_value = "", hide_default_value = true)]
+    /// Log in as NAME or NAME:PASSWORD; prompts for a missing password
+    #[arg(
+        long,
+        global = true,
+        value_name = "NAME",
+        default_value = "",
+        hide_default_value = true
+    )]
     user: String,
 
-    /// verify certificates of HTTPS-enabled servers using this CA bundle
-    #[arg(long, global = true, default_value = "", hide_default_value = true)]
+    /// Verify the members with these CA certificates
+    #[arg(
+        long,
+        global = true,
+        value_name = "FILE",
+        default_value = "",
+        hide_default_value = true
+    )]
     cacert: String,
 
-    /// connect as root with the key file of the cluster, instead of --cacert, --cert and --key
-    #[arg(long, global = true, default_value = "", hide_default_value = true, help_heading = kv_cmdline::OWN)]
+    /// Connect as root with the key file of the cluster, instead of --cacert, --cert and --key
+    #[arg(long, global = true, value_name = "FILE", default_value = "", hide_default_value = true, help_heading = kv_cmdline::OWN)]
     cluster_key_file: String,
 
-    /// identify HTTPS client using this SSL certificate file
-    #[arg(long, global = true, default_value = "", hide_default_value = true)]
+    /// Present this client certificate; needs --key
+    #[arg(
+        long,
+        global = true,
+        value_name = "FILE",
+        default_value = "",
+        hide_default_value = true
+    )]
     cert: String,
 
-    /// identify HTTPS client using this SSL key file
+    /// Read the private key of --cert from this file
     #[arg(
         // `--key` needs its own clap ID, because some commands have an argument named `key`.
         id = "certificate-key",
         long = "key",
         global = true,
+        value_name = "FILE",
         default_value = "",
         hide_default_value = true
     )]
     key: String,
 
-    /// skip server certificate verification
+    /// Accept any server certificate; unsafe outside of tests
     #[arg(long, global = true)]
     insecure_skip_tls_verify: bool,
 
-    /// dial timeout for client connections
-    #[arg(long, global = true, default_value = "0s", value_parser = go::parse_duration)]
+    /// Fail if no member is reachable within this time
+    #[arg(long, global = true, value_name = "DURATION", default_value = "0s", value_parser = go::parse_duration)]
     dial_timeout: Duration,
 
-    /// interval for updating the endpoints from the member list; 0 disables it
-    #[arg(long, global = true, default_value = "0s", value_parser = go::parse_duration)]
+    /// Update the endpoints from the member list at this interval; 0 means never
+    #[arg(long, global = true, value_name = "DURATION", default_value = "0s", value_parser = go::parse_duration)]
     auto_sync_interval: Duration,
 
-    /// Generate benchmark report in perfdash format
+    /// Also write the latencies to a JSON file for Kubernetes' Perfdash
     #[arg(long, global = true)]
     pub(crate) report_perfdash: bool,
 
     /// Run for this time, instead of sending --total requests
-    #[arg(long, global = true, default_value = "0s", value_parser = go::parse_duration, help_heading = OWN)]
+    #[arg(long, global = true, value_name = "DURATION", default_value = "0s", value_parser = go::parse_duration, help_heading = OWN)]
     pub(crate) duration: Duration,
 
-    /// Report format: simple, or json with one line for each type of request
+    /// Print as simple, table, or json with one line for each type of request
     #[arg(
         short,
         long,
         global = true,
         value_enum,
+        value_name = "FORMAT",
         default_value = "simple",
         help_heading = OWN
     )]

@@ -10,15 +10,15 @@ use super::report::Outcome;
 
 const TTL: i64 = 100;
 
-/// Benchmark lease keepalive
+/// Measure lease renewals, with one lease for each client
 #[derive(clap::Args)]
 #[command(override_usage = "lease-keepalive")]
 pub(crate) struct LeaseKeepalive {
-    /// Total number of lease keepalive requests
-    #[arg(long, default_value_t = 10_000)]
+    /// Send this many renewals in all
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
     total: i64,
-    /// Maximum keep-alives per second (0 is no limit)
-    #[arg(long, default_value_t = 0, help_heading = OWN)]
+    /// Send this many renewals per second; 0 means as many as possible
+    #[arg(long, value_name = "N", default_value_t = 0, help_heading = OWN)]
     rate: i64,
 }
 

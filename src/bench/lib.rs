@@ -41,10 +41,10 @@ use tokio::runtime::Builder;
 use self::flags::Global;
 use self::report::Outcome;
 
-/// A low-level benchmark tool for etcd3
+/// Measure the performance of a cluster
 #[derive(Parser)]
 #[command(name = "benchmark", long_about = None, disable_help_subcommand = true)]
-#[command(subcommands = about::commands("Generate the autocompletion script for the specified shell"))]
+#[command(subcommands = about::commands())]
 pub(crate) struct Bench {
     #[command(flatten)]
     global: Global,
@@ -86,7 +86,7 @@ pub fn program(voice: Voice) -> clap::Command {
          Without a command, it sends a mix of requests: see --mix.",
     );
     let program = program.mut_arg("clients", |flag| {
-        flag.help("Total number of gRPC clients (default: one for each connection)")
+        flag.help("Run this many clients, each with one request at a time; 0 means one for each connection")
             .default_value("0")
     });
     let variables = [

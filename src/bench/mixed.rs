@@ -37,22 +37,26 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 #[command(next_help_heading = OWN)]
 pub(crate) struct Mixed {
     /// Send a mix of requests, given as shares of put, get, range and watch
-    #[arg(long, default_value = "put=20,get=60,range=5,watch=15")]
+    #[arg(
+        long,
+        value_name = "SHARES",
+        default_value = "put=20,get=60,range=5,watch=15"
+    )]
     mix: String,
-    /// Maximum requests per second of the mix (0 is no limit)
-    #[arg(long, default_value_t = 0)]
+    /// Send this many requests per second; 0 means as many as possible
+    #[arg(long, value_name = "N", default_value_t = 0)]
     rate: i64,
-    /// Total number of requests of the mix
-    #[arg(long, default_value_t = 10_000)]
+    /// Send this many requests in all
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
     total: i64,
-    /// Number of keys that the mix uses
-    #[arg(long, default_value_t = 1000)]
+    /// Spread the requests over this many keys
+    #[arg(long, value_name = "N", default_value_t = 1000)]
     key_space_size: i64,
-    /// Value size of the puts in the mix
-    #[arg(long, default_value_t = 256)]
+    /// Write values of this size
+    #[arg(long, value_name = "BYTES", default_value_t = 256)]
     val_size: i64,
-    /// Skew of the key distribution (exponent of Zipf's law): 0 uses all keys equally, 1 uses a few keys most of the time
-    #[arg(long, default_value_t = 0.0)]
+    /// Skew the choice of keys by Zipf's law: 0 uses all equally, 1 uses a few most of the time
+    #[arg(long, value_name = "EXPONENT", default_value_t = 0.0)]
     zipf: f64,
 }
 

@@ -21,14 +21,19 @@ use super::txn::put;
 /// Bytes of values that the benchmarked MVCC store caches in memory.
 const CACHE_BYTES: usize = 64 << 20;
 
-/// Benchmark mvcc
+/// Measure the storage engine, without a server
 #[derive(Args)]
 pub(crate) struct Mvcc {
-    /// Interval of batching (milliseconds)
-    #[arg(long, global = true, default_value_t = 100)]
+    /// Flush to disk at this interval
+    #[arg(
+        long,
+        global = true,
+        value_name = "MILLISECONDS",
+        default_value_t = 100
+    )]
     batch_interval: i64,
-    /// A limit of batched transaction
-    #[arg(long, global = true, default_value_t = 10_000)]
+    /// Flush to disk after this many transactions at the latest
+    #[arg(long, global = true, value_name = "N", default_value_t = 10_000)]
     batch_limit: i64,
     #[command(subcommand)]
     command: Command,
@@ -39,30 +44,40 @@ enum Command {
     Put(Put),
 }
 
-/// Benchmark put performance of storage
+/// Measure writes of random keys to a temporary directory
 #[derive(Args)]
 #[command(override_usage = "put")]
 struct Put {
-    /// a total number of keys to put
-    #[arg(long, default_value_t = 100)]
+    /// Run this many transactions
+    #[arg(long, value_name = "N", default_value_t = 100)]
     total: i64,
-    /// a size of key (Byte)
-    #[arg(long, default_value_t = 64)]
+    /// Use keys of this size
+    #[arg(long, value_name = "BYTES", default_value_t = 64)]
     key_size: i64,
-    /// a size of value (Byte)
-    #[arg(long, default_value_t = 64)]
+    /// Write values of this size
+    #[arg(long, value_name = "BYTES", default_value_t = 64)]
     value_size: i64,
-    /// put a key in transaction or not
+    /// Write --txn-ops keys in each transaction, instead of one
     #[arg(long)]
     txn: bool,
-    /// a number of keys to put per transaction
-    #[arg(long, default_value_t = 1)]
+    /// Write this many keys in each transaction; needs --txn
+    #[arg(long, value_name = "N", default_value_t = 1)]
     txn_ops: i64,
-    /// no effect: kv does not write Go profiles
-    #[arg(long, default_value = "", hide_default_value = true)]
+    /// No effect: kv does not write Go profiles
+    #[arg(
+        long,
+        value_name = "FILE",
+        default_value = "",
+        hide_default_value = true
+    )]
     cpuprofile: String,
-    /// no effect: kv does not write Go profiles
-    #[arg(long, default_value = "", hide_default_value = true)]
+    /// No effect: kv does not write Go profiles
+    #[arg(
+        long,
+        value_name = "FILE",
+        default_value = "",
+        hide_default_value = true
+    )]
     memprofile: String,
 }
 

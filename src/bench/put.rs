@@ -13,42 +13,44 @@ use super::keys::{KeySpace, key};
 use super::load;
 use super::report::Outcome;
 
-/// Benchmark put
+/// Measure writes of single keys
+///
+/// The keys stay in the cluster. Without --key-space-size, all requests write the same key.
 #[derive(clap::Args)]
 #[command(override_usage = "put")]
 pub(crate) struct Put {
-    /// Key size of put request
-    #[arg(long, default_value_t = 8)]
+    /// Use keys of this size
+    #[arg(long, value_name = "BYTES", default_value_t = 8)]
     key_size: i64,
-    /// Value size of put request
-    #[arg(long, default_value_t = 8)]
+    /// Write values of this size
+    #[arg(long, value_name = "BYTES", default_value_t = 8)]
     val_size: i64,
-    /// Maximum puts per second (0 is no limit)
-    #[arg(long, default_value_t = 0)]
+    /// Send this many writes per second; 0 means as many as possible
+    #[arg(long, value_name = "N", default_value_t = 0)]
     rate: i64,
-    /// Total number of put requests
-    #[arg(long, default_value_t = 10_000)]
+    /// Send this many writes in all
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
     total: i64,
-    /// Maximum possible keys
-    #[arg(long, default_value_t = 1)]
+    /// Spread the writes over this many keys
+    #[arg(long, value_name = "N", default_value_t = 1)]
     key_space_size: i64,
-    /// Use sequential keys
+    /// Choose the keys in turn instead of at random
     #[arg(long)]
     sequential_keys: bool,
-    /// Interval between compactions; 0 disables them
-    #[arg(long, default_value = "0s", value_parser = go::parse_duration)]
+    /// Discard the history of all keys at this interval; 0 means never
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = go::parse_duration)]
     compact_interval: Duration,
-    /// Number of revisions that a compaction keeps
-    #[arg(long, default_value_t = 1000)]
+    /// Keep this many revisions at each compaction
+    #[arg(long, value_name = "N", default_value_t = 1000)]
     compact_index_delta: i64,
-    /// 'true' to check hashkv
+    /// Also time a checksum of the first endpoint's data, after the load
     #[arg(long)]
     check_hashkv: bool,
-    /// Prefix of every key
-    #[arg(long, default_value = "", help_heading = OWN)]
+    /// Begin every key with this
+    #[arg(long, value_name = "PREFIX", default_value = "", help_heading = OWN)]
     prefix: String,
-    /// Skew of the key distribution (exponent of Zipf's law): 0 uses all keys equally, 1 uses a few keys most of the time
-    #[arg(long, default_value_t = 0.0, help_heading = OWN)]
+    /// Skew the choice of keys by Zipf's law: 0 uses all equally, 1 uses a few most of the time
+    #[arg(long, value_name = "EXPONENT", default_value_t = 0.0, help_heading = OWN)]
     zipf: f64,
 }
 

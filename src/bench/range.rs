@@ -12,37 +12,39 @@ use super::report::Outcome;
 
 const PAGE: i64 = 10_000;
 
-/// Benchmark range
+/// Measure reads of a key, a prefix or a range
+///
+/// It writes nothing, so create the keys first.
 #[derive(clap::Args)]
 #[command(override_usage = "range key [end-range]")]
 pub(crate) struct Range {
     #[arg(value_name = "key")]
     words: Vec<OsString>,
-    /// Maximum range requests per second (0 is no limit)
-    #[arg(long, default_value_t = 0)]
+    /// Send this many reads per second; 0 means as many as possible
+    #[arg(long, value_name = "N", default_value_t = 0)]
     rate: i64,
-    /// Total number of range requests
-    #[arg(long, default_value_t = 10_000)]
+    /// Send this many reads in all
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
     total: i64,
-    /// Linearizable(l) or Serializable(s)
-    #[arg(long, default_value = "l")]
+    /// Choose l for reads that a quorum confirms, or s for reads of the member's own copy
+    #[arg(long, value_name = "LEVEL", default_value = "l")]
     consistency: String,
-    /// Maximum number of results to return from range request (0 is no limit)
-    #[arg(long, default_value_t = 0)]
+    /// Read at most this many keys in each request; 0 means all
+    #[arg(long, value_name = "N", default_value_t = 0)]
     limit: i64,
-    /// Only returns the count of keys
+    /// Count the keys instead of reading them
     #[arg(long)]
     count_only: bool,
-    /// Only returns the keys
+    /// Leave out the values
     #[arg(long)]
     keys_only: bool,
-    /// Use RangeStream instead of unary Range
+    /// Receive each result as a stream of pieces
     #[arg(long)]
     stream: bool,
     /// Read in pages of 10000 keys
     #[arg(long)]
     paginate: bool,
-    /// Range over all keys with the given key as prefix
+    /// Read all keys that begin with the key
     #[arg(long)]
     prefix: bool,
 }

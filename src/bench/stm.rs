@@ -20,33 +20,34 @@ const KEY_BYTES: i64 = 16;
 const LOCK: &[u8] = b"stmlock";
 const TTL: Duration = Duration::from_secs(60);
 
-/// Benchmark STM
+/// Measure transactions that read, write, and retry on a conflict
 #[derive(clap::Args)]
 #[command(override_usage = "stm")]
 pub(crate) struct Stm {
-    /// Read Committed (c), Repeatable Reads (r), Serializable (s), or Snapshot (ss)
-    #[arg(long, default_value = "r")]
+    /// Choose c to ignore conflicts, r to retry if a key changed after its read, or s or ss to also read at one
+    /// revision
+    #[arg(long, value_name = "LEVEL", default_value = "r")]
     isolation: String,
-    /// Total unique keys accessible by the benchmark
-    #[arg(long, default_value_t = 1)]
+    /// Spread the transactions over this many keys; fewer keys cause more conflicts
+    #[arg(long, value_name = "N", default_value_t = 1)]
     keys: i64,
-    /// Total number of completed STM transactions
-    #[arg(long, default_value_t = 10_000)]
+    /// Commit this many transactions; retries do not count
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
     total: i64,
-    /// Number of keys to access per transaction
-    #[arg(long, default_value_t = 1)]
+    /// Read this many keys in each transaction
+    #[arg(long, value_name = "N", default_value_t = 1)]
     keys_per_txn: i64,
-    /// Percentage of keys to overwrite per transaction
-    #[arg(long, default_value_t = 50)]
+    /// Write this share of the keys that were read
+    #[arg(long, value_name = "PERCENT", default_value_t = 50)]
     txn_wr_percent: i64,
-    /// Wrap STM transaction with a custom locking mechanism (stm, lock-client, lock-rpc)
-    #[arg(long, default_value = "stm")]
+    /// Choose stm for no lock, lock-client for one that the client manages, or lock-rpc for the server's
+    #[arg(long, value_name = "LOCK", default_value = "stm")]
     stm_locker: String,
-    /// Value size of each STM put request
-    #[arg(long, default_value_t = 8)]
+    /// Write values of this size
+    #[arg(long, value_name = "BYTES", default_value_t = 8)]
     val_size: i64,
-    /// Maximum STM transactions per second (0 is no limit)
-    #[arg(long, default_value_t = 0)]
+    /// Send this many transactions per second; 0 means as many as possible
+    #[arg(long, value_name = "N", default_value_t = 0)]
     rate: i64,
 }
 

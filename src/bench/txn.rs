@@ -18,27 +18,27 @@ pub(super) fn put(key: Vec<u8>, value: Vec<u8>) -> Request {
     Request::RequestPut(PutRequest::new(key, value))
 }
 
-/// Benchmark txn-put
+/// Measure transactions that write several keys
 #[derive(clap::Args)]
 #[command(override_usage = "txn-put")]
 pub(crate) struct TxnPut {
-    /// Key size of txn put
-    #[arg(long, default_value_t = 8)]
+    /// Use keys of this size
+    #[arg(long, value_name = "BYTES", default_value_t = 8)]
     key_size: i64,
-    /// Value size of txn put
-    #[arg(long, default_value_t = 8)]
+    /// Write values of this size
+    #[arg(long, value_name = "BYTES", default_value_t = 8)]
     val_size: i64,
-    /// Number of puts per txn
-    #[arg(long, default_value_t = 1)]
+    /// Write this many keys in each transaction; at most --key-space-size
+    #[arg(long, value_name = "N", default_value_t = 1)]
     txn_ops: i64,
-    /// Maximum txns per second (0 is no limit)
-    #[arg(long, default_value_t = 0)]
+    /// Send this many transactions per second; 0 means as many as possible
+    #[arg(long, value_name = "N", default_value_t = 0)]
     rate: i64,
-    /// Total number of txn requests
-    #[arg(long, default_value_t = 10_000)]
+    /// Send this many transactions in all
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
     total: i64,
-    /// Maximum possible keys
-    #[arg(long, default_value_t = 1)]
+    /// Spread the writes over this many keys
+    #[arg(long, value_name = "N", default_value_t = 1)]
     key_space_size: i64,
 }
 
@@ -65,41 +65,41 @@ impl TxnPut {
     }
 }
 
-/// Benchmark a mixed load of txn-put & txn-range.
+/// Measure reading and writing transactions side by side
 #[derive(clap::Args)]
 #[command(override_usage = "txn-mixed key [end-range]")]
 pub(crate) struct TxnMixed {
     #[arg(value_name = "key")]
     words: Vec<OsString>,
-    /// Key size of mixed txn
-    #[arg(long, default_value_t = 8)]
+    /// Use keys of this size
+    #[arg(long, value_name = "BYTES", default_value_t = 8)]
     key_size: i64,
-    /// Value size of mixed txn
-    #[arg(long, default_value_t = 8)]
+    /// Write values of this size
+    #[arg(long, value_name = "BYTES", default_value_t = 8)]
     val_size: i64,
-    /// Maximum txns per second (0 is no limit)
-    #[arg(long, default_value_t = 0)]
+    /// Send this many transactions per second; 0 means as many as possible
+    #[arg(long, value_name = "N", default_value_t = 0)]
     rate: i64,
-    /// Total number of txn requests
-    #[arg(long, default_value_t = 10_000)]
+    /// Send this many transactions in all
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
     total: i64,
-    /// End of the range to read; if empty, all keys
-    #[arg(long, default_value = "")]
+    /// End each read before this key; without an end, the key is a prefix
+    #[arg(long, value_name = "KEY", default_value = "")]
     end_key: String,
-    /// Read operation range result limit
-    #[arg(long, default_value_t = 1000)]
+    /// Read at most this many keys in each transaction; 0 means all
+    #[arg(long, value_name = "N", default_value_t = 1000)]
     limit: i64,
-    /// Maximum possible keys
-    #[arg(long, default_value_t = 1)]
+    /// Spread the writes over this many keys
+    #[arg(long, value_name = "N", default_value_t = 1)]
     key_space_size: i64,
-    /// Linearizable(l) or Serializable(s)
-    #[arg(long, default_value = "l")]
+    /// Choose l for reads that a quorum confirms, or s for reads of the member's own copy
+    #[arg(long, value_name = "LEVEL", default_value = "l")]
     consistency: String,
-    /// Read/write ops ratio
-    #[arg(long, default_value_t = 1.0)]
+    /// Send this many reads for each write, on average
+    #[arg(long, value_name = "RATIO", default_value_t = 1.0)]
     rw_ratio: f64,
-    /// Skew of the written keys (exponent of Zipf's law); 0 writes them in sequence
-    #[arg(long, default_value_t = 0.0, help_heading = OWN)]
+    /// Skew the written keys by Zipf's law; 0 writes them in turn
+    #[arg(long, value_name = "EXPONENT", default_value_t = 0.0, help_heading = OWN)]
     zipf: f64,
 }
 

@@ -23,75 +23,75 @@ use super::report::Outcome;
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 const STAMP_BYTES: usize = 8;
 
-/// Benchmark watch
+/// Measure how fast watchers are created and receive events
 #[derive(clap::Args)]
 #[command(override_usage = "watch")]
 pub(crate) struct Watch {
-    /// Total watch streams
-    #[arg(long, default_value_t = 10)]
+    /// Open this many watch streams
+    #[arg(long, value_name = "N", default_value_t = 10)]
     streams: i64,
-    /// Total watchers per stream
-    #[arg(long, default_value_t = 100)]
+    /// Create this many watchers on each stream
+    #[arg(long, value_name = "N", default_value_t = 100)]
     watch_per_stream: i64,
-    /// Total number of keys to be watched
-    #[arg(long, default_value_t = 1)]
+    /// Spread the watchers and writes over this many keys
+    #[arg(long, value_name = "N", default_value_t = 1)]
     watched_key_total: i64,
-    /// Number of keys to put per second
-    #[arg(long, default_value_t = 0)]
+    /// Send this many writes per second; 0 means as many as possible
+    #[arg(long, value_name = "N", default_value_t = 0)]
     put_rate: i64,
-    /// Number of put requests
-    #[arg(long, default_value_t = 1000)]
+    /// Send this many writes in all
+    #[arg(long, value_name = "N", default_value_t = 1000)]
     put_total: i64,
-    /// Key size of watch request
-    #[arg(long, default_value_t = 32)]
+    /// Use keys of this size
+    #[arg(long, value_name = "BYTES", default_value_t = 32)]
     key_size: i64,
-    /// Maximum possible keys
-    #[arg(long, default_value_t = 1)]
+    /// Choose the watched keys from this many different ones
+    #[arg(long, value_name = "N", default_value_t = 1)]
     key_space_size: i64,
-    /// Use sequential keys
+    /// Choose the keys in turn instead of at random
     #[arg(long)]
     sequential_keys: bool,
 }
 
-/// Benchmark watch latency
+/// Measure the time from a write to its event
 #[derive(clap::Args)]
 #[command(override_usage = "watch-latency")]
 pub(crate) struct WatchLatency {
-    /// Total watch streams
-    #[arg(long, default_value_t = 10)]
+    /// Open this many watch streams
+    #[arg(long, value_name = "N", default_value_t = 10)]
     streams: i64,
-    /// Total watchers per stream
-    #[arg(long, default_value_t = 10)]
+    /// Create this many watchers on each stream, all for the same key
+    #[arg(long, value_name = "N", default_value_t = 10)]
     watchers_per_stream: i64,
-    /// PrevKV enabled on watch requests
+    /// Ask for the previous value with each event
     #[arg(long)]
     prevkv: bool,
-    /// Total number of put requests
-    #[arg(long, default_value_t = 1000)]
+    /// Send this many writes in all
+    #[arg(long, value_name = "N", default_value_t = 1000)]
     put_total: i64,
-    /// Number of keys to put per second
-    #[arg(long, default_value_t = 100)]
+    /// Send this many writes per second; 0 means as many as possible
+    #[arg(long, value_name = "N", default_value_t = 100)]
     put_rate: i64,
-    /// Key size of watch response
-    #[arg(long, default_value_t = 32)]
+    /// Use keys of this size
+    #[arg(long, value_name = "BYTES", default_value_t = 32)]
     key_size: i64,
-    /// Value size of watch response
-    #[arg(long, default_value_t = 32)]
+    /// Write values of this size
+    #[arg(long, value_name = "BYTES", default_value_t = 32)]
     val_size: i64,
 }
 
-/// Benchmark watch with get
+/// Measure reads while many watchers catch up on history
 #[derive(clap::Args)]
 #[command(override_usage = "watch-get")]
 pub(crate) struct WatchGet {
-    /// Total number of watchers
-    #[arg(long, default_value_t = 10_000)]
+    /// Create this many watchers in all
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
     watchers: i64,
-    /// Total number of watcher streams
-    #[arg(long, default_value_t = 1)]
+    /// Spread the watchers over this many streams
+    #[arg(long, value_name = "N", default_value_t = 1)]
     streams: i64,
-    /// Number of events per watcher
-    #[arg(long, default_value_t = 8)]
+    /// Write this many changes first, for each watcher to catch up on
+    #[arg(long, value_name = "N", default_value_t = 8)]
     events: i64,
 }
 

@@ -13,16 +13,15 @@ use super::parse::Line;
 use super::voice::Voice;
 use super::{help, parse};
 
-/// Returns the definitions of `completion` and `help`, which [`crate::driver::read`] runs. `completion` is the
-/// description of the first, which differs between etcd's programs.
-pub fn commands(completion: &'static str) -> [Command; 2] {
+/// Returns the definitions of `completion` and `help`, which [`crate::driver::read`] runs.
+pub fn commands() -> [Command; 2] {
     [
         Command::new(COMPLETION)
-            .about(completion)
+            .about("Print a script that makes a shell complete commands with TAB")
             .override_usage("completion [bash|zsh|fish|powershell]")
             .arg(Arg::new("shell")),
         Command::new(HELP)
-            .about("Help about any command")
+            .about("Explain a command and its flags")
             .override_usage("help [command]")
             .arg(Arg::new("command")),
     ]

@@ -16,7 +16,7 @@ pub const EXPECTED: &str = "Expected arguments";
 pub(crate) const HELP: &str = "help";
 pub(crate) const COMPLETION: &str = "completion";
 
-/// The types a flag can have, as its help names them.
+/// The types a flag can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Bool,
@@ -37,7 +37,7 @@ impl Kind {
             // A size or a period can have a unit that only its own parser reads.
             _ if flag
                 .get_value_names()
-                .is_some_and(|names| names == ["size"] || names == ["period"]) =>
+                .is_some_and(|names| names == ["SIZE"] || names == ["PERIOD"]) =>
             {
                 Kind::Text
             }
@@ -47,18 +47,6 @@ impl Kind {
             _ if value == TypeId::of::<f64>() => Kind::Float,
             _ if value == TypeId::of::<Duration>() => Kind::Duration,
             _ => Kind::Text,
-        }
-    }
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Kind::Bool => "",
-            Kind::Int => "int",
-            Kind::Uint => "uint",
-            Kind::Float => "float",
-            Kind::Duration => "duration",
-            Kind::Text => "string",
-            Kind::List => "strings",
         }
     }
 

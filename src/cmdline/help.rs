@@ -47,13 +47,13 @@ const HEADINGS: [(Group, &str); 6] = [
     (Group::Own, voice::OWN),
 ];
 
-/// Pairs of a phrase in etcd's help text and the phrase that replaces it when the program runs as `kv`.
+/// Pairs of a phrase in the help and the phrase that replaces it when the program runs as `kv`.
 const KV_REPLACEMENTS: &[(&str, &str)] = &[
     ("etcdctl ", "kv ctl "),
     ("etcdutl ", "kv utl "),
     (
-        "(fields, json, protobuf, simple, table)",
-        "(simple, table, wide, json, pretty-json, yaml, fields, protobuf)",
+        "simple, table, json",
+        "simple, table, wide (a table that cuts nothing), json, pretty-json, yaml",
     ),
 ];
 
@@ -67,7 +67,7 @@ pub fn help(path: &[&Command]) -> String {
     match (voice, has_options(root)) {
         (Voice::Etcd, false) => usage,
         (Voice::Etcd, true) => format!(
-            "{about}\n\n{usage}Use \"{name} options\" for a list of global command-line options (applies to all commands).\n"
+            "{about}\n\n{usage}Use \"{name} options\" for the flags of all commands, such as --endpoints.\n"
         ),
         (Voice::Own, false) => present(&format!("{about}\n\n{usage}")),
         (Voice::Own, true) => {
@@ -155,7 +155,7 @@ pub fn usage(path: &[&Command]) -> String {
     if path.len() == 1 && apart {
         out.push_str(&root_commands(command));
     } else if groups {
-        let commands = list(voice, voice.commands(command).collect(), "");
+        let commands = list(voice, voice.commands(command).collect());
         out.push_str(&format!("\nAvailable Commands:\n{commands}"));
     }
     // Omit the flags from the help of `kv adopt` and `kv archive`: the many connection flags would push the list of
@@ -164,20 +164,17 @@ pub fn usage(path: &[&Command]) -> String {
         let own = Vec::from_iter(command.get_arguments().filter(|arg| is_listed(voice, arg)));
         let mut inherited = flags(if apart { &path[1..] } else { path });
         inherited.retain(|flag| is_listed(voice, flag) && !own.contains(flag));
-        out.push_str(&format!(
-            "\nFlags:\n{}",
-            table(voice, &own, Some(command.get_name()))
-        ));
+        out.push_str(&format!("\nFlags:\n{}", table(voice, &own, true)));
         if !inherited.is_empty() {
             out.push_str(&format!(
                 "\nGlobal Flags:\n{}",
-                table(voice, &inherited, None)
+                table(voice, &inherited, false)
             ));
         }
     }
     if groups {
         out.push_str(&format!(
-            "\nUse \"{name} [command] --help\" for more information about a command.\n"
+            "\nUse \"{name} [command] --help\" for the details of a command.\n"
         ));
     }
     out
@@ -191,7 +188,7 @@ fn has_options(root: &Command) -> bool {
 pub fn options(root: &Command) -> String {
     let voice = Voice::of_program(root);
     let flags = Vec::from_iter(root.get_arguments().filter(|arg| is_listed(voice, arg)));
-    let flags = reword(voice, &table(voice, &flags, None));
+    let flags = reword(voice, &table(voice, &flags, false));
     match voice {
         Voice::Etcd => format!("The following options can be passed to any command:\n\n{flags}"),
         Voice::Own => present(&format!(
@@ -231,7 +228,7 @@ fn root_commands(root: &Command) -> String {
     for (group, heading) in HEADINGS {
         let in_group = |command: &&Command| command.get_display_order() == group as usize;
         let commands = voice.commands(root).filter(in_group).collect();
-        let commands = list(voice, commands, root.get_name());
+        let commands = list(voice, commands);
         if !commands.is_empty() {
             out.push_str(&format!("\n{heading}\n{commands}"));
         }
@@ -239,9 +236,8 @@ fn root_commands(root: &Command) -> String {
     out
 }
 
-/// Lists commands with their descriptions. For a command with subcommands, `kv` names them. etcd's style instead adds a
-/// hint to use `--help`, unless `root` is empty.
-fn list(voice: Voice, mut commands: Vec<&Command>, root: &str) -> String {
+/// Lists commands with their descriptions. A group also names its commands.
+fn list(voice: Voice, mut commands: Vec<&Command>) -> String {
     commands.sort_by_key(|command| command.get_name());
     // `kv` separates columns by two spaces, because its line wrapping finds columns that way.
     let gap = if voice == Voice::Own { "  " } else { " " };
@@ -253,12 +249,9 @@ fn list(voice: Voice, mut commands: Vec<&Command>, root: &str) -> String {
             .get_about()
             .map(ToString::to_string)
             .unwrap_or_default();
-        let more = if voice == Voice::Own && command.has_subcommands() {
+        let more = if command.has_subcommands() {
             let below = Vec::from_iter(command.get_subcommands().map(Command::get_name));
             format!(": {}", below.join(", "))
-        } else if !root.is_empty() && command.has_subcommands() {
-            let stop = if about.ends_with('.') { "" } else { "." };
-            format!("{stop} Use `{root} {name} --help` to see subcommands")
         } else {
             String::new()
         };
@@ -267,9 +260,9 @@ fn list(voice: Voice, mut commands: Vec<&Command>, root: &str) -> String {
     commands.iter().map(line).collect()
 }
 
-/// Flags in alphabetical order, with type, meaning and default.
-fn table(voice: Voice, flags: &[&Arg], help_for: Option<&str>) -> String {
-    let help = help_for.map(|command| help_flag().help(format!("help for {command}")));
+/// Flags in alphabetical order, with the name of their value, meaning and default.
+fn table(voice: Voice, flags: &[&Arg], with_help: bool) -> String {
+    let help = with_help.then(|| help_flag().help("Print this help"));
     let mut flags = Vec::from_iter(flags.iter().copied().chain(&help));
     flags.sort_by_key(|flag| flag.get_long());
     let widths = flags.iter().map(|flag| left_column(flag).len());
@@ -291,8 +284,13 @@ fn table(voice: Voice, flags: &[&Arg], help_for: Option<&str>) -> String {
 
 fn left_column(flag: &Arg) -> String {
     let short = flag.get_short().map(|letter| format!("-{letter},"));
-    let (name, kind) = (flag.get_long().unwrap_or_default(), Kind::of(flag).name());
-    let column = format!("  {:3} --{name} {kind}", short.unwrap_or_default());
+    let name = flag.get_long().unwrap_or_default();
+    let value = match flag.get_value_names() {
+        Some([value, ..]) if Kind::of(flag) != Kind::Bool => value.as_str(),
+        _ => "",
+    };
+
+    let column = format!("  {:3} --{name} {value}", short.unwrap_or_default());
     column.trim_end().into()
 }
 

@@ -25,50 +25,50 @@ const VARIABLE: &str = "environment-variable";
 /// The global flags.
 #[derive(Clone, Debug, Args)]
 pub struct Globals {
-    /// gRPC endpoints
-    #[arg(long, global = true, value_name = "strings", default_value = "127.0.0.1:2379", action = clap::ArgAction::Append)]
+    /// Connect to these members: host:port or URLs, separated by commas
+    #[arg(long, global = true, value_name = "URLS", default_value = "127.0.0.1:2379", action = clap::ArgAction::Append)]
     pub endpoints: Vec<String>,
 
-    /// Set the output format (fields, json, protobuf, simple, table)
+    /// Print as simple, table, json, fields or protobuf. json has keys and values in base64
     #[arg(
         long,
         short = 'w',
         global = true,
-        value_name = "string",
+        value_name = "FORMAT",
         default_value = "simple"
     )]
     pub write_out: String,
 
-    /// Print byte strings as hex encoded strings
+    /// Print each byte of keys and values in hexadecimal
     #[arg(long, global = true)]
     pub hex: bool,
 
-    /// With 'auto', decode values: JSON, gzip, Kubernetes objects
-    #[arg(long, global = true, value_name = "string", default_value = "none", value_parser = ["auto", "none"], help_heading = OWN)]
+    /// With auto, show JSON, gzip and Kubernetes values in a readable form
+    #[arg(long, global = true, value_name = "MODE", default_value = "none", value_parser = ["auto", "none"], help_heading = OWN)]
     pub decode: String,
 
-    /// Timeout for login and for the first lease renewal
-    #[arg(long, global = true, value_name = "duration", default_value = "2s", value_parser = go::parse_duration)]
+    /// Wait this long for a login, and for the first renewal of a lease
+    #[arg(long, global = true, value_name = "DURATION", default_value = "2s", value_parser = go::parse_duration)]
     pub dial_timeout: Duration,
 
-    /// Timeout for each short-running command
-    #[arg(long, global = true, value_name = "duration", default_value = "5s", value_parser = go::parse_duration)]
+    /// Wait this long for each response. A write that times out may still be applied
+    #[arg(long, global = true, value_name = "DURATION", default_value = "5s", value_parser = go::parse_duration)]
     pub command_timeout: Duration,
 
-    /// Interval of keepalive pings on a connection in use
-    #[arg(long, global = true, value_name = "duration", default_value = "2s", value_parser = go::parse_duration)]
+    /// Ping the member at this interval while a request is open
+    #[arg(long, global = true, value_name = "DURATION", default_value = "2s", value_parser = go::parse_duration)]
     pub keepalive_time: Duration,
 
-    /// Timeout for the reply to a keepalive ping
-    #[arg(long, global = true, value_name = "duration", default_value = "6s", value_parser = go::parse_duration)]
+    /// Close the connection if a ping has no reply for this long
+    #[arg(long, global = true, value_name = "DURATION", default_value = "6s", value_parser = go::parse_duration)]
     pub keepalive_timeout: Duration,
 
-    /// Maximum request size in bytes (0 means 2 MiB)
-    #[arg(long, global = true, value_name = "int", default_value = "0")]
+    /// Refuse to send a larger request; 0 means 2 MiB. The server has its own limit
+    #[arg(long, global = true, value_name = "BYTES", default_value = "0")]
     pub max_request_bytes: i64,
 
-    /// Maximum response size in bytes (0 means 2 GiB)
-    #[arg(long, global = true, value_name = "int", default_value = "0")]
+    /// Reject a larger response; 0 means 2 GiB
+    #[arg(long, global = true, value_name = "BYTES", default_value = "0")]
     pub max_recv_bytes: i64,
 
     /// Print settings and connection events on standard error
@@ -76,44 +76,43 @@ pub struct Globals {
     pub debug: bool,
 
     /// Connect without TLS unless an endpoint or a certificate asks for it
-    #[arg(long, global = true, value_name = "bool", default_value = "true", default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
+    #[arg(long, global = true, value_name = "BOOL", default_value = "true", default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
     pub insecure_transport: bool,
 
-    /// Accept DNS records of endpoints without TLS
-    #[arg(long, global = true, value_name = "bool", default_value = "true", default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
+    /// Also use the SRV records of members without TLS
+    #[arg(long, global = true, value_name = "BOOL", default_value = "true", default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
     pub insecure_discovery: bool,
 
-    /// Do not verify server certificates (for tests only)
+    /// Accept any server certificate; unsafe outside of tests
     #[arg(long, global = true)]
     pub insecure_skip_tls_verify: bool,
 
-    /// Verify server certificates with this CA bundle
-    #[arg(long, global = true, value_name = "string", default_value = "")]
+    /// Verify the members with these CA certificates
+    #[arg(long, global = true, value_name = "FILE", default_value = "")]
     pub cacert: String,
 
-    /// Identify this client with this TLS certificate file
-    #[arg(long, global = true, value_name = "string", default_value = "")]
+    /// Present this client certificate; needs --key
+    #[arg(long, global = true, value_name = "FILE", default_value = "")]
     pub cert: String,
 
-    /// The private key file of the certificate
-    #[arg(long, global = true, value_name = "string", default_value = "")]
+    /// Read the private key of --cert from this file
+    #[arg(long, global = true, value_name = "FILE", default_value = "")]
     pub key: String,
 
     /// Connect as root with the key file of the cluster, instead of --cacert, --cert and --key
-    #[arg(long, global = true, value_name = "string", default_value = "", help_heading = OWN)]
+    #[arg(long, global = true, value_name = "FILE", default_value = "", help_heading = OWN)]
     pub cluster_key_file: String,
 
-    /// Log in as username[:password]
-    #[allow(rustdoc::broken_intra_doc_links, reason = "a help text")]
-    #[arg(long, global = true, value_name = "string", default_value = "")]
+    /// Log in as NAME or NAME:PASSWORD; prompts for a missing password
+    #[arg(long, global = true, value_name = "NAME", default_value = "")]
     pub user: String,
 
-    /// The password, if --user does not contain it
-    #[arg(long, global = true, value_name = "string", default_value = "")]
+    /// Log in with this password; --user is then only a name
+    #[arg(long, global = true, value_name = "PASSWORD", default_value = "")]
     pub password: String,
 
-    /// Use this JWT token instead of --user and --password
-    #[arg(long, global = true, value_name = "string", default_value = "")]
+    /// Send this JSON Web Token instead of logging in
+    #[arg(long, global = true, value_name = "TOKEN", default_value = "")]
     pub auth_jwt_token: String,
 
     /// Find the endpoints in the DNS SRV records of this domain
@@ -121,13 +120,13 @@ pub struct Globals {
         long,
         short = 'd',
         global = true,
-        value_name = "string",
+        value_name = "DOMAIN",
         default_value = ""
     )]
     pub discovery_srv: String,
 
-    /// Suffix of the service name in SRV records
-    #[arg(long, global = true, value_name = "string", default_value = "")]
+    /// Append this to the SRV service name, to select one of several clusters
+    #[arg(long, global = true, value_name = "SUFFIX", default_value = "")]
     pub discovery_srv_name: String,
 
     /// Each of etcdctl's settings as an environment variable, in alphabetical order.

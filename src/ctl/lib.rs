@@ -37,10 +37,10 @@ pub use reporter::Reporter;
 #[derive(Debug, Parser)]
 #[command(
     name = "etcdctl",
-    about = "A simple command line client for etcd3.",
+    about = "Read and write keys, and manage a cluster",
     long_about = None,
     disable_help_subcommand = true,
-    subcommands = about::commands("Generate completion script").map(|command| command.display_order(Group::Utility as usize))
+    subcommands = about::commands().map(|command| command.display_order(Group::Utility as usize))
 )]
 pub struct Ctl {
     #[command(flatten)]
@@ -132,16 +132,10 @@ pub fn program(voice: Voice) -> clap::Command {
         .iter()
         .map(|(alias, command, _)| format!("\n  {alias:11}  {command}"));
     let about = format!(
-        "Command line client for kv and etcd. The word ctl is optional.\n\nAliases:{}",
+        "Read and write keys, and manage a cluster of kv or etcd. The word ctl is optional.\n\nAliases:{}",
         String::from_iter(aliases)
     );
-    let put = "Puts the given key into the store\n\nWithout a value, it reads the value from standard input.";
-    let program = Ctl::command().name("kv ctl").long_about(about);
-    // Use `mut_subcommands`, because `mut_subcommand` would change the order of the commands.
-    program.mut_subcommands(|command| match command.get_name() {
-        "put" => command.long_about(put),
-        _ => command,
-    })
+    Ctl::command().name("kv ctl").long_about(about)
 }
 
 /// Returns true if `name` is a client command, which `kv` also accepts without `ctl`.

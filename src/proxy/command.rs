@@ -7,7 +7,7 @@ use clap::{Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use kv_cmdline::{Failure, driver, parse};
 use kv_text::go;
 
-/// Proxy between a cluster and many clients
+/// Serve many clients over few connections, and combine their watches
 #[derive(Debug, Parser)]
 #[command(
     name = "kv proxy",
@@ -39,24 +39,24 @@ pub(crate) struct Etcd {
 
 #[derive(Debug, Subcommand)]
 enum EtcdProgram {
-    /// gateway related command
+    /// Forward TCP connections to a cluster
     #[command(subcommand)]
     Gateway(StartGateway),
-    /// grpc-proxy related command
+    /// Forward requests to a cluster, and combine watches
     #[command(subcommand)]
     GrpcProxy(StartProxy),
 }
 
 #[derive(Debug, Subcommand)]
 enum StartGateway {
-    /// start the gateway
+    /// Forward TCP connections until stopped; TLS works between client and member
     #[command(override_usage = "start")]
     Start(Gateway),
 }
 
 #[derive(Debug, Subcommand)]
 enum StartProxy {
-    /// start the grpc proxy
+    /// Forward requests until stopped; TLS ends at the proxy
     #[command(override_usage = "start")]
     Start(Box<Start>),
 }
@@ -64,12 +64,12 @@ enum StartProxy {
 /// Where the cluster is found by DNS.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Discovery {
-    /// DNS domain whose SRV records contain the members
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Find the members in the DNS SRV records of this domain
+    #[arg(long, value_name = "DOMAIN", default_value = "")]
     pub(crate) discovery_srv: String,
 
-    /// Suffix of the SRV service name
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Append this to the SRV service name, to select one of several clusters
+    #[arg(long, value_name = "SUFFIX", default_value = "")]
     pub(crate) discovery_srv_name: String,
 
     /// Also use SRV records of members without TLS
@@ -79,154 +79,154 @@ pub(crate) struct Discovery {
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Gateway {
-    /// Listen address
-    #[arg(long, value_name = "string", default_value = "127.0.0.1:23790")]
+    /// Accept clients at this address, which has no scheme
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:23790")]
     pub(crate) listen_addr: String,
 
-    /// Comma separated endpoints of the cluster
-    #[arg(long, value_name = "strings", default_value = "127.0.0.1:2379", action = clap::ArgAction::Append)]
+    /// Forward to these members: host:port or URLs, separated by commas
+    #[arg(long, value_name = "URLS", default_value = "127.0.0.1:2379", action = clap::ArgAction::Append)]
     pub(crate) endpoints: Vec<String>,
 
     #[command(flatten)]
     pub(crate) discovery: Discovery,
 
     /// No effect: clients verify the members themselves
-    #[arg(long, value_name = "string", default_value = "")]
+    #[arg(long, value_name = "FILE", default_value = "")]
     pub(crate) trusted_ca_file: String,
 
-    /// Time before a failed endpoint is used again
-    #[arg(long, value_name = "duration", default_value = "1m0s", value_parser = go::parse_duration)]
+    /// Wait this long before a failed member is used again
+    #[arg(long, value_name = "DURATION", default_value = "1m0s", value_parser = go::parse_duration)]
     pub(crate) retry_delay: Duration,
 }
 
 /// The flags of the proxy.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Start {
-    /// Listen address
-    #[arg(long, value_name = "string", default_value = "127.0.0.1:23790")]
+    /// Accept clients at this address, which has no scheme
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:23790")]
     pub(crate) listen_addr: String,
 
     #[command(flatten)]
     pub(crate) discovery: Discovery,
 
-    /// Additional URL to listen on for /metrics and health checks
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Also serve /metrics and health checks at this URL
+    #[arg(long, value_name = "URL", default_value = "")]
     pub(crate) metrics_addr: String,
 
-    /// Comma separated endpoints of the cluster
-    #[arg(long, value_name = "strings", default_value = "127.0.0.1:2379", action = clap::ArgAction::Append)]
+    /// Forward to these members: host:port or URLs, separated by commas
+    #[arg(long, value_name = "URLS", default_value = "127.0.0.1:2379", action = clap::ArgAction::Append)]
     pub(crate) endpoints: Vec<String>,
 
-    /// Interval for updating the endpoints from the cluster's member list; 0 disables it
-    #[arg(long, value_name = "duration", default_value = "0s", value_parser = go::parse_duration)]
+    /// Update the endpoints from the member list at this interval; 0 means never
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = go::parse_duration)]
     pub(crate) endpoints_auto_sync_interval: Duration,
 
-    /// Idle time after which the proxy pings the cluster; 0 disables pings
-    #[arg(long, value_name = "duration", default_value = "0s", value_parser = go::parse_duration)]
+    /// Ping a member after this idle time; 0 means never
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = go::parse_duration)]
     pub(crate) dial_keepalive_time: Duration,
 
-    /// Timeout for the reply to such a ping
-    #[arg(long, value_name = "duration", default_value = "20s", value_parser = go::parse_duration)]
+    /// Disconnect from a member that does not answer a ping for this long
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = go::parse_duration)]
     pub(crate) dial_keepalive_timeout: Duration,
 
-    /// Also ping while no request is in progress
+    /// Also ping the members while no request is in progress
     #[arg(long)]
     pub(crate) permit_without_stream: bool,
 
-    /// Client URL that the proxy returns in member lists
-    #[arg(long, value_name = "string", default_value = "127.0.0.1:23790")]
+    /// Name this address in member lists; clients must be able to reach it
+    #[arg(long, value_name = "URL", default_value = "127.0.0.1:23790")]
     pub(crate) advertise_client_url: String,
 
-    /// Key prefix under which proxies register and find each other
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Register and find the other proxies below this key prefix
+    #[arg(long, value_name = "PREFIX", default_value = "")]
     pub(crate) resolver_prefix: String,
 
-    /// Time after which the registration of a stopped proxy expires, in seconds
-    #[arg(long, value_name = "int", default_value_t = 0)]
+    /// Let the registration expire this long after the proxy stops
+    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     pub(crate) resolver_ttl: i64,
 
-    /// Prefix to add to every key
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Store all keys below this prefix, which clients do not see
+    #[arg(long, value_name = "PREFIX", default_value = "")]
     pub(crate) namespace: String,
 
-    /// Without effect: there is no Go runtime; profile with 'perf record --pid'
+    /// No effect: kv has no Go runtime; profile it with 'perf record --pid'
     #[arg(long)]
     pub(crate) enable_pprof: bool,
 
-    /// Directory for certificates created by --auto-tls
-    #[arg(long, value_name = "string", default_value = "default.proxy")]
+    /// Store the certificates of --auto-tls here; the proxy stores no keys
+    #[arg(long, value_name = "DIR", default_value = "default.proxy")]
     pub(crate) data_dir: String,
 
-    /// Maximum request size, in bytes; if not set, the limit of the members applies
-    #[arg(long, value_name = "int")]
+    /// Reject a larger request; if not set, the limit of the members applies
+    #[arg(long, value_name = "BYTES")]
     pub(crate) max_send_bytes: Option<i64>,
 
-    /// Maximum response size, in bytes
-    #[arg(long, value_name = "int", default_value_t = 2_147_483_647)]
+    /// Reject a larger response from a member
+    #[arg(long, value_name = "BYTES", default_value_t = 2_147_483_647)]
     pub(crate) max_recv_bytes: i64,
 
     /// No effect: clients may send keepalive pings as often as they like
-    #[arg(long, value_name = "duration", default_value = "5s", value_parser = go::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = go::parse_duration)]
     pub(crate) grpc_keepalive_min_time: Duration,
 
-    /// Idle time after which the proxy pings a client; 0 disables pings
-    #[arg(long, value_name = "duration", default_value = "2h0m0s", value_parser = go::parse_duration)]
+    /// Ping a client after this idle time; 0 means never
+    #[arg(long, value_name = "DURATION", default_value = "2h0m0s", value_parser = go::parse_duration)]
     pub(crate) grpc_keepalive_interval: Duration,
 
-    /// Timeout for the client's reply to a ping
-    #[arg(long, value_name = "duration", default_value = "20s", value_parser = go::parse_duration)]
+    /// Disconnect a client that does not answer a ping for this long
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = go::parse_duration)]
     pub(crate) grpc_keepalive_timeout: Duration,
 
-    /// Client certificate for the cluster
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Present this certificate to the members; for clients, see --cert-file
+    #[arg(long, value_name = "FILE", default_value = "")]
     pub(crate) cert: String,
 
-    /// Private key of --cert
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Read the private key of --cert from this file
+    #[arg(long, value_name = "FILE", default_value = "")]
     pub(crate) key: String,
 
-    /// CA certificates to verify the cluster
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Verify the members with these CA certificates
+    #[arg(long, value_name = "FILE", default_value = "")]
     pub(crate) cacert: String,
 
-    /// Do not verify the certificates of the cluster
+    /// Accept any certificate from a member; unsafe outside of tests
     #[arg(long)]
     pub(crate) insecure_skip_tls_verify: bool,
 
-    /// Server certificate for clients
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Present this certificate to clients; for the members, see --cert
+    #[arg(long, value_name = "FILE", default_value = "")]
     pub(crate) cert_file: String,
 
-    /// Private key of --cert-file
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Read the private key of --cert-file from this file
+    #[arg(long, value_name = "FILE", default_value = "")]
     pub(crate) key_file: String,
 
-    /// CA certificates to verify clients
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Verify clients with these CA certificates
+    #[arg(long, value_name = "FILE", default_value = "")]
     pub(crate) trusted_ca_file: String,
 
     /// Create a self-signed server certificate for clients
     #[arg(long)]
     pub(crate) auto_tls: bool,
 
-    /// Validity of certificates created by --auto-tls, in years
-    #[arg(long, value_name = "uint", default_value_t = 1)]
+    /// Make the certificate of --auto-tls valid for this long
+    #[arg(long, value_name = "YEARS", default_value_t = 1)]
     pub(crate) self_signed_cert_validity: u64,
 
-    /// File with revoked client certificates
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Reject the client certificates in this revocation list
+    #[arg(long, value_name = "FILE", default_value = "")]
     pub(crate) client_crl_file: String,
 
-    /// Comma-separated TLS cipher suites for clients; if empty, all secure ones
-    #[arg(long, value_name = "strings", action = clap::ArgAction::Append)]
+    /// Offer clients only these TLS cipher suites, separated by commas; if empty, all secure ones
+    #[arg(long, value_name = "NAMES", action = clap::ArgAction::Append)]
     pub(crate) listen_cipher_suites: Vec<String>,
 
-    /// Minimum TLS version for clients
-    #[arg(long, value_name = "string", default_value = "TLS1.2")]
+    /// Require at least TLS1.2 or TLS1.3 from clients
+    #[arg(long, value_name = "VERSION", default_value = "TLS1.2")]
     pub(crate) tls_min_version: String,
 
-    /// Maximum TLS version for clients; if empty, the newest one
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Offer clients at most TLS1.2 or TLS1.3; if empty, the newest version
+    #[arg(long, value_name = "VERSION", default_value = "")]
     pub(crate) tls_max_version: String,
 
     /// Never return older data than before: the leader confirms every read
@@ -234,7 +234,7 @@ pub(crate) struct Start {
     pub(crate) experimental_serializable_ordering: bool,
 
     /// No effect: the proxy does not lease keys
-    #[arg(long, value_name = "string", default_value = "")]
+    #[arg(long, value_name = "PREFIX", default_value = "")]
     pub(crate) experimental_leasing_prefix: String,
 
     /// Log every request
@@ -245,12 +245,12 @@ pub(crate) struct Start {
     #[arg(long)]
     pub(crate) debug: bool,
 
-    /// Maximum number of open streams on one client connection
-    #[arg(long, value_name = "uint", default_value_t = u64::from(u32::MAX))]
+    /// Allow this many open requests on one client connection
+    #[arg(long, value_name = "N", default_value_t = u64::from(u32::MAX))]
     pub(crate) max_concurrent_streams: u64,
 
-    /// Memory limit, such as 512MiB; 0 means three quarters of the container's or the machine's memory
-    #[arg(long, value_name = "size", default_value = "0", value_parser = kv_text::parse_size)]
+    /// Stay within this much memory, such as 512MiB; 0 means three quarters of the container's or the machine's
+    #[arg(long, value_name = "SIZE", default_value = "0", value_parser = kv_text::parse_size)]
     pub(crate) memory_limit: u64,
 }
 

@@ -12,12 +12,12 @@ use tracing::info;
 use super::Globals;
 use super::database::MemberTables;
 
-/// Defragment the data directory of a stopped member
+/// Release the unused disk space of a stopped member
 #[derive(Debug, Args)]
 #[command(override_usage = "defrag")]
 pub(crate) struct Defrag {
-    /// Data directory of a stopped member
-    #[arg(long, value_name = "string")]
+    /// Defragment this data directory. Required
+    #[arg(long, value_name = "DIR")]
     data_dir: String,
 }
 

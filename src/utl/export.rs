@@ -28,23 +28,23 @@ use super::{Globals, database};
     next_help_heading = OWN
 )]
 pub(super) struct Export {
-    /// Data directory of a stopped member
-    #[arg(long, value_name = "string")]
+    /// Read this data directory of a stopped member. Required
+    #[arg(long, value_name = "DIR")]
     data_dir: String,
 
-    /// Directory of its write-ahead log (default: inside the data directory)
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Read the write-ahead log here, if it is not inside the data directory
+    #[arg(long, value_name = "DIR", default_value = "")]
     wal_dir: String,
 
-    /// Directory to write; it must be empty or missing
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Write to this directory, which must be empty or missing
+    #[arg(long, value_name = "DIR", default_value = "")]
     to: String,
 
-    /// For a cluster: the end of the newest log of all members, as TERM:INDEX
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Confirm where the newest log of all members ends; required for a cluster
+    #[arg(long, value_name = "TERM:INDEX", default_value = "")]
     log_end: String,
 
-    /// Only print where the log of this member ends
+    /// Print where the log of this member ends, and export nothing
     #[arg(long)]
     dry_run: bool,
 

@@ -13,15 +13,15 @@ use serde_json::{Value, json};
 use super::database::Database;
 use super::{Globals, database};
 
-/// Print the hash of all keys and revisions in a database file
+/// Print a checksum of the keys and history in a database file
 #[derive(Debug, Args)]
 #[command(override_usage = "hashkv <filename>")]
 pub(crate) struct Hashkv {
     #[arg(value_name = "filename")]
     words: Vec<OsString>,
 
-    /// Hash the revisions up to this one (default: the latest)
-    #[arg(long, value_name = "int", default_value = "0")]
+    /// Hash the history up to this revision; 0 means the latest
+    #[arg(long, value_name = "REVISION", default_value = "0")]
     rev: i64,
 }
 

@@ -28,10 +28,10 @@ use kv_text::go;
 #[derive(Debug, Parser)]
 #[command(
     name = "etcdutl",
-    about = "Works with snapshots and with the data directories of stopped members",
+    about = "Work with snapshots and with the data directories of stopped members",
     long_about = None,
     disable_help_subcommand = true,
-    subcommands = about::commands("Generate completion script")
+    subcommands = about::commands()
 )]
 pub struct Utl {
     #[command(flatten)]
@@ -43,18 +43,18 @@ pub struct Utl {
 
 #[derive(Clone, Debug, Args)]
 struct Globals {
-    /// Set the output format (fields, json, protobuf, simple, table)
+    /// Print as simple, table, json or fields
     #[arg(
         long,
         short = 'w',
         global = true,
-        value_name = "string",
+        value_name = "FORMAT",
         default_value = "simple"
     )]
     write_out: String,
 
-    /// Time to wait for a data directory that is in use; 0 means no limit
-    #[arg(long, global = true, value_name = "duration", default_value = "10s", value_parser = go::parse_duration)]
+    /// Wait this long for a data directory that is in use; 0 means no limit
+    #[arg(long, global = true, value_name = "DURATION", default_value = "10s", value_parser = go::parse_duration)]
     timeout: Duration,
 
     #[arg(skip = Voice::Etcd)]
@@ -72,7 +72,7 @@ enum Command {
     Migrate(migrate::Migrate),
     Salvage(salvage::Salvage),
     Snapshot(snapshot::Snapshot),
-    /// Print the version
+    /// Print the release and the API that this tool is compatible with
     #[command(override_usage = "version")]
     Version,
 }

@@ -15,19 +15,21 @@ use super::database::MemberTables;
 /// The lowest version that etcd can migrate to.
 const LOWEST: Version = Version { major: 3, minor: 5 };
 
-/// Migrate a data directory to another version of etcd
+/// Check a target version; the data needs no conversion
+///
+/// kv has one format for all versions. For a directory that etcd can open, use `kv utl export`.
 #[derive(Debug, Args)]
 #[command(override_usage = "migrate")]
 pub(crate) struct Migrate {
-    /// Data directory of a stopped member
-    #[arg(long, value_name = "string")]
+    /// Check this data directory of a stopped member. Required
+    #[arg(long, value_name = "DIR")]
     data_dir: String,
 
-    /// Version to migrate to, as X.Y; 3.5 or later
-    #[arg(long, value_name = "string")]
+    /// Check for this version, as X.Y; 3.5 or later. Required
+    #[arg(long, value_name = "VERSION")]
     target_version: String,
 
-    /// Continue even if the migration is not possible
+    /// Succeed even if the version cannot be reached
     #[arg(long)]
     force: bool,
 }

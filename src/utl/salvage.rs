@@ -44,8 +44,8 @@ pub(super) struct Salvage {
     #[arg(value_name = "filename")]
     file: PathBuf,
 
-    /// Directory of the write-ahead log (default: inside the data directory)
-    #[arg(long, value_name = "string")]
+    /// Read the write-ahead log here, if it is not inside the data directory
+    #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
 }
 

@@ -26,7 +26,9 @@ pub(crate) struct Snapshot {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Restore a snapshot into a new data directory
+    /// Create a member's data directory from a snapshot
+    ///
+    /// This founds a new cluster. Restore the same file for each member, with the same --initial-cluster.
     #[command(override_usage = "restore <filename> --data-dir {output dir} [options]")]
     Restore(Restore),
     /// Verify a snapshot, and print its revision, keys and size
@@ -111,32 +113,32 @@ struct Restore {
     #[arg(value_name = "filename")]
     words: Vec<OsString>,
 
-    /// Data directory to create (default: <name>.etcd)
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Create this data directory; if not set, NAME.etcd
+    #[arg(long, value_name = "DIR", default_value = "")]
     data_dir: String,
 
-    /// Directory of the write-ahead log (default: inside the data directory)
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Put the write-ahead log here instead of inside the data directory
+    #[arg(long, value_name = "DIR", default_value = "")]
     wal_dir: String,
 
-    /// Name of the member
-    #[arg(long, value_name = "string", default_value = "default")]
+    /// Restore for this member of --initial-cluster
+    #[arg(long, value_name = "NAME", default_value = "default")]
     name: String,
 
-    /// All members of the new cluster with their peer URLs
+    /// Form the new cluster from these members, as name=peer-url,…
     #[arg(
         long,
-        value_name = "string",
+        value_name = "MEMBERS",
         default_value = "default=http://localhost:2380"
     )]
     initial_cluster: String,
 
-    /// Token for the ID of the new cluster; clusters with the same members need different tokens
-    #[arg(long, value_name = "string", default_value = "etcd-cluster")]
+    /// Derive the cluster ID from this; clusters with the same members need different tokens
+    #[arg(long, value_name = "TOKEN", default_value = "etcd-cluster")]
     initial_cluster_token: String,
 
-    /// Peer URLs of the member, as in --initial-cluster
-    #[arg(long, value_name = "string", default_value = "http://localhost:2380")]
+    /// Give the member these peer URLs, which must match --initial-cluster
+    #[arg(long, value_name = "URLS", default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: String,
 
     /// Accept a file with a missing or wrong digest; its records are still verified
@@ -144,14 +146,14 @@ struct Restore {
     skip_hash_check: bool,
 
     /// No effect: kv does not map files into memory
-    #[arg(long, value_name = "uint", default_value = "10737418240")]
+    #[arg(long, value_name = "BYTES", default_value = "10737418240")]
     initial_memory_map_size: u64,
 
-    /// Increase the revision by this number, so that it is higher than any revision that clients have seen
-    #[arg(long, value_name = "uint", default_value = "0")]
+    /// Add this to the revision, so that it exceeds all that clients have seen; needs --mark-compacted
+    #[arg(long, value_name = "N", default_value = "0")]
     bump_revision: u64,
 
-    /// Mark all revisions before the new one as compacted (with --bump-revision)
+    /// Discard the history, so that watchers read their keys again; needs --bump-revision
     #[arg(long)]
     mark_compacted: bool,
 }

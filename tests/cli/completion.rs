@@ -77,7 +77,10 @@ fn etcdctl_supports_cobra_completion_scripts() {
         .output()
         .expect("the program runs");
     let stdout = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(stdout, "grant\tCreates leases\n:4\n");
+    assert_eq!(
+        stdout,
+        "grant\tCreate a lease that lasts a number of seconds, and print its ID\n:4\n"
+    );
 }
 
 #[test]

@@ -188,6 +188,48 @@ fn pass_defaults(path: &[&clap::Command]) -> usize {
     count + below.sum::<usize>()
 }
 
+/// Checks the descriptions of a command, of its flags, and of all commands below it.
+fn check_descriptions(command: &clap::Command) {
+    let name = command.get_name();
+    let about = command
+        .get_about()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    assert!(about.starts_with(char::is_uppercase), "{name}: {about}");
+
+    for flag in command
+        .get_arguments()
+        .filter(|flag| !flag.is_positional() && !flag.is_hide_set())
+    {
+        let help = flag.get_help().map(ToString::to_string).unwrap_or_default();
+        assert!(
+            help.starts_with(char::is_uppercase),
+            "{name} {}: {help}",
+            flag.get_id()
+        );
+
+        let value = &flag.get_value_names().expect("the name of a value")[0];
+        let is_switch = definition::Kind::of(flag) == definition::Kind::Bool;
+        let is_named = !value.contains(char::is_lowercase) && !value.contains('_');
+        assert!(
+            is_switch || is_named,
+            "{name} {}: set a value_name such as FILE",
+            flag.get_id()
+        );
+    }
+    command.get_subcommands().for_each(check_descriptions);
+}
+
+#[test]
+fn each_flag_has_a_description_and_names_its_value() {
+    check_descriptions(&kv_ctl::program(kv_cmdline::Voice::Own));
+    check_descriptions(&kv_utl::Utl::command());
+    check_descriptions(&kv_bench::command());
+    check_descriptions(&kv_proxy::command());
+    check_descriptions(&kv_adopt::command());
+    check_descriptions(&kv_archive::command());
+}
+
 #[test]
 fn each_flag_accepts_its_default() {
     let programs = [

@@ -42,11 +42,11 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 #[command(override_usage = "follow --from=<endpoints> --to=<endpoints>")]
 pub(crate) struct Follow {
     /// Endpoints of the cluster that clients use now
-    #[arg(long, value_name = "strings")]
+    #[arg(long, value_name = "URLS")]
     from: Vec<String>,
 
     /// Endpoints of the copy: an empty kv cluster, or the cluster that clients used before (default: --endpoints)
-    #[arg(long, value_name = "strings")]
+    #[arg(long, value_name = "URLS")]
     to: Vec<String>,
 
     /// Cut over as soon as the copy is up to date. The signal USR1 does the same later
@@ -54,15 +54,15 @@ pub(crate) struct Follow {
     cut_over: bool,
 
     /// CA bundle for the copy (default: --cacert)
-    #[arg(long, value_name = "string")]
+    #[arg(long, value_name = "FILE")]
     to_cacert: Option<String>,
 
     /// TLS certificate file for the copy (default: --cert)
-    #[arg(long, value_name = "string")]
+    #[arg(long, value_name = "FILE")]
     to_cert: Option<String>,
 
     /// TLS key file for the copy (default: --key)
-    #[arg(long, value_name = "string")]
+    #[arg(long, value_name = "FILE")]
     to_key: Option<String>,
 
     /// Use only etcd's API on the copy, even if it is kv. For tests of the return to etcd

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::context::Context;
 use crate::render::{JsonStyle, Page, Render};
 
-/// Alarm related commands
+/// Show and clear the alarms that block writes
 #[derive(Debug, Args)]
 pub(crate) struct Alarm {
     #[command(subcommand)]
@@ -20,10 +20,12 @@ pub(crate) struct Alarm {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Disarms all alarms
+    /// Clear all alarms, so that writes work again
+    ///
+    /// Remove the cause first, or the alarm returns. For NOSPACE, delete keys, compact and defragment.
     #[command(override_usage = "disarm")]
     Disarm,
-    /// Lists all alarms
+    /// List the raised alarms: NOSPACE for a full quota, CORRUPT for damaged data
     #[command(override_usage = "list")]
     List,
 }

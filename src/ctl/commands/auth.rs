@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::context::Context;
 use crate::done::Summary;
 
-/// Enable or disable authentication
+/// Turn permission checks on or off
 #[derive(Debug, Args)]
 pub(crate) struct Auth {
     #[command(subcommand)]
@@ -21,13 +21,15 @@ pub(crate) struct Auth {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Disables authentication
+    /// Let every client do everything; users and roles are kept
     #[command(override_usage = "disable")]
     Disable,
-    /// Enables authentication
+    /// Require a login, and check permissions
+    ///
+    /// Create the user root first. Clients without credentials are rejected from then on.
     #[command(override_usage = "enable")]
     Enable,
-    /// Returns authentication status
+    /// Show whether clients must log in
     #[command(override_usage = "status")]
     Status,
 }

@@ -31,7 +31,7 @@ const VALUE_BYTES: usize = 1024;
 const MAX_LATENCY_SECONDS: f64 = 0.5;
 const MAX_STDDEV_SECONDS: f64 = 0.1;
 
-/// commands for checking properties of the etcd cluster
+/// Test a cluster with a load of writes
 #[derive(Debug, Args)]
 pub(crate) struct Check {
     #[command(subcommand)]
@@ -40,24 +40,26 @@ pub(crate) struct Check {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Check the performance of the etcd cluster
+    /// Write for 60 seconds, and judge throughput and latency
+    ///
+    /// The load slows down other clients. The keys are deleted at the end, but use space until the next compaction.
     #[command(override_usage = "perf [options]")]
     Perf(Perf),
-    /// Check the memory usage of holding data for different workloads on a given server endpoint.
+    /// Write many keys, and report the memory that they need
     ///
-    /// It checks only the first endpoint.
-    #[command(override_usage = "datascale [options]", verbatim_doc_comment)]
+    /// Only the first endpoint is measured. The keys are deleted at the end.
+    #[command(override_usage = "datascale [options]")]
     Datascale(DataScale),
 }
 
 #[derive(Debug, Args)]
 struct Perf {
-    /// The workload: s(small), m(medium), l(large) or xl(xLarge), which differ in clients and rate
-    #[arg(long, value_name = "string", default_value = "s")]
+    /// Choose the writes per second: s (150), m (1,000), l (8,000) or xl (15,000)
+    #[arg(long, value_name = "LOAD", default_value = "s")]
     load: String,
 
-    /// The prefix of the keys to write
-    #[arg(long, value_name = "string", default_value = "/etcdctl-check-perf/")]
+    /// Write below this prefix, which must have no keys
+    #[arg(long, value_name = "PREFIX", default_value = "/etcdctl-check-perf/")]
     prefix: String,
 
     #[command(flatten)]
@@ -66,14 +68,14 @@ struct Perf {
 
 #[derive(Debug, Args)]
 struct DataScale {
-    /// The workload: s(small), m(medium), l(large) or xl(xLarge), which differ in clients and keys
-    #[arg(long, value_name = "string", default_value = "s")]
+    /// Choose the number of keys: s (10,000), m (100,000), l (1 million) or xl (3 million)
+    #[arg(long, value_name = "LOAD", default_value = "s")]
     load: String,
 
-    /// The prefix of the keys to write
+    /// Write below this prefix, which must have no keys
     #[arg(
         long,
-        value_name = "string",
+        value_name = "PREFIX",
         default_value = "/etcdctl-check-datascale/"
     )]
     prefix: String,
@@ -84,12 +86,12 @@ struct DataScale {
 
 #[derive(Debug, Args)]
 struct Cleanup {
-    /// Compact storage with last revision after test is finished.
-    #[arg(long, verbatim_doc_comment)]
+    /// Discard the history of all keys afterwards, including your own
+    #[arg(long)]
     auto_compact: bool,
 
-    /// Defragment storage after test is finished.
-    #[arg(long, verbatim_doc_comment)]
+    /// Release the unused disk space of each endpoint afterwards
+    #[arg(long)]
     auto_defrag: bool,
 }
 

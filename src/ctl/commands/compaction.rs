@@ -19,14 +19,17 @@ use crate::long_call;
 /// How often the progress is updated at a terminal. Each update costs one status request.
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Compacts the event history in etcd
+/// Discard the history before a revision
+///
+/// Current values stay. Earlier revisions can no longer be read, watched or undone. To release the disk space, run
+/// defrag afterwards.
 #[derive(Debug, Args)]
 #[command(override_usage = "compaction [options] <revision>")]
 pub(crate) struct Compaction {
     #[arg(value_parser = text())]
     revision: String,
 
-    /// 'true' to wait for compaction to physically remove all old revisions
+    /// Wait until the old versions are deleted from storage
     #[arg(long)]
     physical: bool,
 }

@@ -27,8 +27,9 @@ pub(crate) struct Console {
     #[arg(long)]
     write: bool,
 
-    /// Port on 127.0.0.1; 0 means a random one. A fixed port keeps bookmarks, but is unsafe with untrusted local users
-    #[arg(long, value_name = "int", default_value = "0")]
+    /// Listen on this port of 127.0.0.1; 0 means a random one. A fixed port keeps bookmarks, but is unsafe with
+    /// untrusted local users
+    #[arg(long, value_name = "PORT", default_value = "0")]
     port: i64,
 }
 

@@ -12,11 +12,13 @@ use crate::context::Context;
 use crate::long_call;
 use crate::long_call::Series;
 
-/// Defragments the storage of the etcd members with given endpoints
+/// Return unused disk space to the file system
+///
+/// Compact first, because old versions count as used. Only the members in --endpoints are defragmented, one at a time.
 #[derive(Debug, Args)]
 #[command(override_usage = "defrag")]
 pub(crate) struct Defrag {
-    /// use all endpoints from the cluster member list
+    /// Defragment all members, not only those in --endpoints
     #[arg(long)]
     cluster: bool,
 }

@@ -26,7 +26,10 @@ const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
 /// Number of keys listed by `--dry-run` and in the confirmation prompt.
 const SAMPLE_KEYS: i64 = 10;
 
-/// Removes the specified key or range of keys [key, range_end)
+/// Delete keys, and print how many existed
+///
+/// A second argument is not a second key. It ends a range: all keys from the first up to, but not including, the second
+/// are deleted.
 #[derive(Debug, Args)]
 #[command(override_usage = "del [options] <key> [range_end]")]
 pub(crate) struct Del {
@@ -34,27 +37,27 @@ pub(crate) struct Del {
     key: OsString,
     range_end: Option<OsString>,
 
-    /// delete keys with matching prefix
+    /// Delete all keys that begin with the key; with '', every key
     #[arg(long)]
     prefix: bool,
 
-    /// delete keys that are greater than or equal to the given key in byte order
+    /// Delete the key and all later ones, in byte order
     #[arg(long)]
     from_key: bool,
 
-    /// return deleted key-value pairs
+    /// Also print the deleted keys and their values
     #[arg(long)]
     prev_kv: bool,
 
-    /// delete range of keys
+    /// Confirm that two arguments mean a range, and skip the 2-second warning
     #[arg(long)]
     range: bool,
 
-    /// show what would be deleted, without deleting it
+    /// Show what would be deleted, and change nothing
     #[arg(long, help_heading = OWN)]
     dry_run: bool,
 
-    /// delete several keys without asking for confirmation
+    /// Delete several keys without asking for confirmation
     #[arg(long, help_heading = OWN)]
     yes: bool,
 }

@@ -10,16 +10,16 @@ use serde_json::Value;
 use crate::context::Context;
 use crate::render::{JsonStyle, Page, Render};
 
-/// Finds problems of the cluster, with evidence and a fix for each
+/// Find problems of the cluster, with evidence and a fix for each
 ///
-/// Checks all members, which it finds through those in --endpoints, and changes nothing. Each member reads all of its
+/// It checks all members, which it finds through those in --endpoints, and changes nothing. Each member reads all of its
 /// data once, to compare it with the others. The exit code is 1 if something is broken, and 0 if there are only risks
 /// and notes.
 #[derive(Debug, Args)]
 #[command(override_usage = "doctor")]
 pub(crate) struct Doctor {
     /// Also check this archive of `kv archive run`: a directory, or s3://bucket/path
-    #[arg(long, value_name = "url")]
+    #[arg(long, value_name = "URL")]
     archive: Option<String>,
 }
 

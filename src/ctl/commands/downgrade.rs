@@ -10,7 +10,7 @@ use kv_cmdline::Failure;
 use crate::context::Context;
 use crate::done::Summary;
 
-/// Downgrade related commands
+/// Prepare the cluster for an older version
 #[derive(Debug, Args)]
 pub(crate) struct Downgrade {
     #[command(subcommand)]
@@ -19,13 +19,15 @@ pub(crate) struct Downgrade {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Validate downgrade capability before starting downgrade
+    /// Check that the cluster can move to a version, such as 3.6; change nothing
     #[command(override_usage = "validate <TARGET_VERSION>")]
     Validate { target: OsString },
-    /// Start a downgrade action to cluster
+    /// Lower the cluster version by one minor version, such as to 3.6
+    ///
+    /// This replaces no program. Restart each member with the older version afterwards.
     #[command(override_usage = "enable <TARGET_VERSION>")]
     Enable { target: OsString },
-    /// Cancel the ongoing downgrade action to cluster
+    /// Stop a downgrade that is not complete yet
     #[command(override_usage = "cancel")]
     Cancel,
 }

@@ -14,14 +14,17 @@ use crate::context::Context;
 /// Session TTL: a leader that crashes keeps its leadership for up to this long.
 const TTL: Duration = Duration::from_secs(60);
 
-/// Observes and participates in leader election
+/// Become the leader among clients, or follow who leads
+///
+/// It waits until it leads, publishes the proposal as its value, and leads until Ctrl-C. The leader of the cluster does
+/// not change.
 #[derive(Debug, Args)]
 #[command(override_usage = "elect <election-name> [proposal]")]
 pub(crate) struct Elect {
     name: OsString,
     proposal: Option<OsString>,
 
-    /// observation mode
+    /// Print each new leader, and do not take part; omit the proposal
     #[arg(long, short)]
     listen: bool,
 }

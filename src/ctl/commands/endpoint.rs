@@ -21,10 +21,10 @@ use crate::render::{JsonStyle, Page, Render, list_or_null};
 /// Timeout for reading kv's version from the metrics. After it, the table has only that of etcd's API.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Endpoint related commands
+/// Inspect individual members
 #[derive(Debug, Args)]
 pub(crate) struct Endpoint {
-    /// use all endpoints from the cluster member list
+    /// Ask all members, not only those in --endpoints
     #[arg(long, global = true)]
     cluster: bool,
 
@@ -34,25 +34,29 @@ pub(crate) struct Endpoint {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Checks the healthiness of endpoints specified in `--endpoints` flag
+    /// Check that each endpoint reaches a quorum and has no alarm
+    ///
+    /// The exit code is 1 if any endpoint fails.
     #[command(override_usage = "health")]
     Health,
-    /// Prints out the status of endpoints specified in `--endpoints` flag
+    /// Show the role, version and database size of each endpoint
     ///
     /// In the simple format a line holds, separated by commas: endpoint, ID, version, storage version,
     /// size, size in use, percentage not in use, quota, is leader, is learner, raft term, raft index,
     /// raft applied index, errors, downgrade target version, downgrade enabled.
     #[command(override_usage = "status")]
     Status,
-    /// Prints the KV history hash for each endpoint in --endpoints
+    /// Print a checksum of each endpoint's keys and history
+    ///
+    /// Hashes are comparable only at the same revision. While clients write, pass --rev.
     #[command(override_usage = "hashkv")]
     Hashkv(HashKv),
 }
 
 #[derive(Debug, Args)]
 struct HashKv {
-    /// maximum revision to hash (default: latest revision)
-    #[arg(long, value_name = "int", default_value = "0")]
+    /// Hash the history up to this revision; 0 means the latest
+    #[arg(long, value_name = "REVISION", default_value = "0")]
     rev: i64,
 }
 

@@ -17,7 +17,10 @@ use crate::commands::history::point;
 use crate::context::Context;
 use crate::render::{JsonStyle, Page, Render};
 
-/// Gets the key or a range of keys
+/// Read a key, a prefix or a range
+///
+/// A second argument is not a second key. It ends a range, and is not part of it. A missing key prints nothing, and the
+/// exit code is 0.
 #[derive(Debug, Args)]
 #[command(override_usage = "get [options] <key> [range_end]")]
 pub(crate) struct Get {
@@ -25,68 +28,68 @@ pub(crate) struct Get {
     key: Option<OsString>,
     range_end: Option<OsString>,
 
-    /// Linearizable(l) or Serializable(s)
-    #[arg(long, value_name = "string", default_value = "l")]
+    /// Choose l for the latest data, or s for the member's own copy, which needs no quorum but may be stale
+    #[arg(long, value_name = "LEVEL", default_value = "l")]
     consistency: String,
 
-    /// Order of results; ASCEND or DESCEND (ASCEND by default)
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Sort upwards with ASCEND, or downwards with DESCEND
+    #[arg(long, value_name = "ORDER", default_value = "")]
     order: String,
 
-    /// Sort target; CREATE, KEY, MODIFY, VALUE, or VERSION
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Sort by KEY, VALUE, VERSION, or the revision of CREATE or MODIFY
+    #[arg(long, value_name = "FIELD", default_value = "")]
     sort_by: String,
 
-    /// Maximum number of results
-    #[arg(long, value_name = "int", default_value = "0")]
+    /// Read at most this many keys; 0 means all
+    #[arg(long, value_name = "N", default_value = "0")]
     limit: i64,
 
-    /// Get keys with matching prefix
+    /// Read all keys that begin with the key; with '', every key
     #[arg(long)]
     prefix: bool,
 
-    /// Get keys that are greater than or equal to the given key in byte order
+    /// Read the key and all later ones, in byte order
     #[arg(long)]
     from_key: bool,
 
-    /// Read at this revision
-    #[arg(long, value_name = "int", default_value = "0")]
+    /// Read the data as it was at this revision; 0 means the latest
+    #[arg(long, value_name = "REVISION", default_value = "0")]
     rev: i64,
 
-    /// Get only the keys
+    /// Leave out the values
     #[arg(long)]
     keys_only: bool,
 
-    /// Get only the count
+    /// Count the keys instead of reading them; needs -w fields
     #[arg(long)]
     count_only: bool,
 
-    /// Only write values when using the "simple" output format
+    /// Print each value as plain text, without its key
     #[arg(long)]
     print_value_only: bool,
 
-    /// Minimum create revision
-    #[arg(long, value_name = "int", default_value = "0")]
+    /// Skip keys that were created before this revision
+    #[arg(long, value_name = "REVISION", default_value = "0")]
     min_create_rev: i64,
 
-    /// Maximum create revision
-    #[arg(long, value_name = "int", default_value = "0")]
+    /// Skip keys that were created after this revision
+    #[arg(long, value_name = "REVISION", default_value = "0")]
     max_create_rev: i64,
 
-    /// Minimum modification revision
-    #[arg(long, value_name = "int", default_value = "0")]
+    /// Skip keys that last changed before this revision
+    #[arg(long, value_name = "REVISION", default_value = "0")]
     min_mod_rev: i64,
 
-    /// Maximum modification revision
-    #[arg(long, value_name = "int", default_value = "0")]
+    /// Skip keys that last changed after this revision
+    #[arg(long, value_name = "REVISION", default_value = "0")]
     max_mod_rev: i64,
 
-    /// Use the RangeStream RPC
+    /// Receive a large result in pieces, which saves memory on the server
     #[arg(long)]
     stream: bool,
 
-    /// Read at this time, such as '10 minutes ago' or 14:05
-    #[arg(long, value_name = "string", help_heading = OWN)]
+    /// Read the data as it was at this time, such as '10 minutes ago' or 14:05
+    #[arg(long, value_name = "TIME", help_heading = OWN)]
     at: Option<String>,
 }
 

@@ -26,7 +26,7 @@ use crate::tables::CONCURRENT_REQUESTS;
 
 const TTL_HINT: &str = "The TTL is a number of seconds:  kv lease grant 60";
 
-/// Lease related commands
+/// Make keys expire
 #[derive(Debug, Args)]
 pub(crate) struct Lease {
     #[command(subcommand)]
@@ -35,19 +35,23 @@ pub(crate) struct Lease {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Creates leases
+    /// Create a lease that lasts a number of seconds, and print its ID
+    ///
+    /// Attach keys with put --lease. They are deleted when the lease ends.
     #[command(override_usage = "grant <ttl>")]
     Grant { ttl: OsString },
-    /// Revokes leases
+    /// End a lease now, and delete its keys
     #[command(override_usage = "revoke <leaseID>")]
     Revoke { lease: OsString },
-    /// Get lease information
+    /// Show how long a lease has left
     #[command(override_usage = "timetolive <leaseID> [options]")]
     Timetolive(TimeToLive),
-    /// List all active leases
+    /// List the leases that have not ended
     #[command(override_usage = "list")]
     List,
-    /// Keeps leases alive (renew)
+    /// Renew a lease until Ctrl-C
+    ///
+    /// Each renewal restores the full granted time. Writing a key does not renew its lease.
     #[command(override_usage = "keep-alive [options] <leaseID>")]
     KeepAlive(KeepAlive),
 }
@@ -56,7 +60,7 @@ enum Command {
 struct TimeToLive {
     lease: OsString,
 
-    /// Get keys attached to this lease
+    /// Also list the keys that expire with the lease
     #[arg(long)]
     keys: bool,
 }
@@ -65,7 +69,7 @@ struct TimeToLive {
 struct KeepAlive {
     lease: OsString,
 
-    /// Renews the lease once, then exits
+    /// Renew the lease once, and exit
     #[arg(long)]
     once: bool,
 }

@@ -20,15 +20,18 @@ use crate::context::Context;
 /// The time that a command has between SIGTERM and SIGKILL. It is short, because another client may hold the lock.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// Acquires a named lock
+/// Wait for a lock, and hold it while a command runs
+///
+/// Without a command, it holds the lock until Ctrl-C. Write -- before a command that has flags. A lock excludes only
+/// other clients of the same lock, and protects no key from writes.
 #[derive(Debug, Args)]
 #[command(override_usage = "lock <lockname> [exec-command arg1 arg2 ...]")]
 pub(crate) struct Lock {
     name: OsString,
     command: Vec<OsString>,
 
-    /// timeout for session
-    #[arg(long, value_name = "int", default_value = "10")]
+    /// Release the lock this long after its holder has crashed or lost the connection
+    #[arg(long, value_name = "SECONDS", default_value = "10")]
     ttl: i64,
 }
 

@@ -25,56 +25,58 @@ const PAGE: i64 = 1000;
 /// How often the number of copied keys is printed.
 const REPORT_EVERY: Duration = Duration::from_secs(30);
 
-/// Makes a mirror at the destination etcd cluster
+/// Copy keys and their changes to another cluster
+///
+/// It reads from --endpoints, and runs until Ctrl-C. Keys in the destination are overwritten. Revisions, leases and
+/// users are not copied.
 #[derive(Debug, Args)]
 #[command(override_usage = "make-mirror [options] <destination>")]
 pub(crate) struct MakeMirror {
     #[arg(value_parser = text())]
     destination: String,
 
-    /// Key-value prefix to mirror
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Copy only the keys that begin with this
+    #[arg(long, value_name = "PREFIX", default_value = "")]
     prefix: String,
 
-    /// Revision to start from; above 1, only later changes are copied
-    #[arg(long, value_name = "int", default_value = "0")]
+    /// Copy only the changes from this revision on; 0 or 1 copies the existing keys first
+    #[arg(long, value_name = "REVISION", default_value = "0")]
     rev: i64,
 
-    /// Maximum number of operations in a transaction
-    #[arg(long, value_name = "uint", default_value = "128")]
+    /// Split a change of more keys into several transactions
+    #[arg(long, value_name = "N", default_value = "128")]
     max_txn_ops: u64,
 
-    /// Prefix of the keys in the destination cluster, if it is different
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Replace --prefix with this in the copied keys
+    #[arg(long, value_name = "PREFIX", default_value = "")]
     dest_prefix: String,
 
-    /// Mirror keys without their prefix
+    /// Remove --prefix from the copied keys
     #[arg(long)]
     no_dest_prefix: bool,
 
-    /// TLS certificate file for the destination cluster
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Present this client certificate to the destination
+    #[arg(long, value_name = "FILE", default_value = "")]
     dest_cert: String,
 
-    /// TLS key file for the destination cluster
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Read the private key of --dest-cert from this file
+    #[arg(long, value_name = "FILE", default_value = "")]
     dest_key: String,
 
-    /// CA bundle to verify the destination cluster with
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Verify the destination with these CA certificates
+    #[arg(long, value_name = "FILE", default_value = "")]
     dest_cacert: String,
 
-    /// Connect to the destination without TLS
-    #[arg(long, value_name = "bool", default_value = "true", default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
+    /// Connect to the destination without TLS unless its URL or a certificate asks for it
+    #[arg(long, value_name = "BOOL", default_value = "true", default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
     dest_insecure_transport: bool,
 
-    /// Log in to the destination as username[:password]
-    #[allow(rustdoc::broken_intra_doc_links, reason = "a help text")]
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Log in to the destination as NAME or NAME:PASSWORD
+    #[arg(long, value_name = "NAME", default_value = "")]
     dest_user: String,
 
-    /// The password, if --dest-user does not contain it
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Log in with this password; --dest-user is then only a name
+    #[arg(long, value_name = "PASSWORD", default_value = "")]
     dest_password: String,
 }
 

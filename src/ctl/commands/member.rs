@@ -19,7 +19,7 @@ use crate::context::Context;
 use crate::done::Summary;
 use crate::render::{JsonStyle, Page, Render};
 
-/// Membership related commands
+/// Manage the servers of the cluster
 #[derive(Debug, Args)]
 pub(crate) struct Member {
     #[command(subcommand)]
@@ -28,22 +28,29 @@ pub(crate) struct Member {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Adds a member into the cluster
+    /// Announce a new member, and print the settings to start it with
+    ///
+    /// A voting member counts for the quorum at once, before it runs. So a cluster of one stops until the second member
+    /// starts. --learner avoids that.
     #[command(override_usage = "add <memberName> [options]")]
     Add(Add),
-    /// Removes a member from the cluster
+    /// Take a member out of the cluster for good
+    ///
+    /// The member stops. To return, it must be added again, with an empty data directory.
     #[command(override_usage = "remove <memberID>")]
     Remove { member: OsString },
-    /// Updates a member in the cluster
+    /// Change the URLs at which the other members reach a member
     #[command(override_usage = "update <memberID> [options]")]
     Update(Update),
-    /// Lists all members in the cluster
+    /// List the members with their IDs and URLs
+    ///
+    /// The status "started" means that a member has run before. To see whether it runs now, use endpoint health.
     ///
     /// In the simple format a line holds, separated by commas: ID, status, name, peer addresses, client
     /// addresses, is learner.
     #[command(override_usage = "list")]
     List(List),
-    /// Promotes a non-voting member in the cluster
+    /// Give a learner its vote; fails until it has caught up with the leader
     #[command(override_usage = "promote <memberID>")]
     Promote { member: OsString },
 }
@@ -56,11 +63,11 @@ struct Add {
     #[arg(value_parser = text())]
     extra: Vec<String>,
 
-    /// comma separated peer URLs for the new member
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Reach the new member at these URLs, separated by commas; usually on port 2380. Required
+    #[arg(long, value_name = "URLS", default_value = "")]
     peer_urls: String,
 
-    /// indicates if the new member is raft learner
+    /// Let the member copy the data without a vote, until it is promoted
     #[arg(long)]
     learner: bool,
 }
@@ -69,15 +76,15 @@ struct Add {
 struct Update {
     member: OsString,
 
-    /// comma separated peer URLs for the updated member
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Replace all its peer URLs with these, separated by commas. Required
+    #[arg(long, value_name = "URLS", default_value = "")]
     peer_urls: String,
 }
 
 #[derive(Debug, Args)]
 struct List {
-    /// Linearizable(l) or Serializable(s)
-    #[arg(long, value_name = "string", default_value = "l")]
+    /// Choose l for the latest list, or s for the member's own copy, which needs no quorum but may be stale
+    #[arg(long, value_name = "LEVEL", default_value = "l")]
     consistency: String,
 }
 

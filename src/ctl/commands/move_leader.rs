@@ -11,12 +11,11 @@ use crate::commands::member::member_id;
 use crate::context::Context;
 use crate::done::Summary;
 
-/// Transfers leadership to another etcd cluster member.
+/// Make another voting member the leader
+///
+/// Run it before you stop the leader, so that clients need not wait for an election.
 #[derive(Debug, Args)]
-#[command(
-    override_usage = "move-leader <transferee-member-id>",
-    verbatim_doc_comment
-)]
+#[command(override_usage = "move-leader <transferee-member-id>")]
 pub(crate) struct MoveLeader {
     transferee: OsString,
 }

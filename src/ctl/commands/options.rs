@@ -5,7 +5,7 @@ use kv_cmdline::{Failure, help};
 
 use crate::context::Context;
 
-/// Show the global command-line flags
+/// List the flags that every command accepts
 #[derive(Debug, Args)]
 #[command(override_usage = "options")]
 pub(crate) struct Options;

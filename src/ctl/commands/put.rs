@@ -17,46 +17,36 @@ use crate::commands::lease::{lease_of_key, parse_id};
 use crate::context::Context;
 use crate::render::{JsonStyle, Page, Render};
 
-/// Puts the given key into the store
+/// Write a key, and replace its value if it exists
 ///
-/// A value that begins with '-' would be read as a flag; write '--' before it:
-///
-/// $ put <key> -- <value>
-/// $ put -- <key> <value>
-///
-/// Without a value argument the value is read from standard input, to its end, unless
-/// --ignore-value keeps the present one:
-///
-/// $ cat file | put <key>
+/// Without a value, it stores all of standard input, including a final newline. Write -- before a key or value that
+/// begins with a dash. A key loses its lease unless you pass --lease or --ignore-lease.
 #[derive(Debug, Args)]
-#[command(
-    override_usage = "put [options] <key> <value> (<value> can also be given from stdin)",
-    verbatim_doc_comment
-)]
+#[command(override_usage = "put [options] <key> <value> (<value> can also be given from stdin)")]
 pub(crate) struct Put {
     #[arg(id = "KEY", help_heading = EXPECTED)]
     key: Option<OsString>,
     #[arg(help_heading = EXPECTED)]
     value: Option<OsString>,
 
-    /// lease ID (in hexadecimal) to attach to the key
-    #[arg(long, value_name = "string", default_value = "0")]
+    /// Delete the key when this lease ends; `lease grant` prints the hexadecimal ID
+    #[arg(long, value_name = "ID", default_value = "0")]
     lease: String,
 
-    /// return the previous key-value pair before modification
+    /// Also print the value that was replaced
     #[arg(long)]
     prev_kv: bool,
 
-    /// updates the key using its current value
+    /// Keep the value, and change only the lease; the key must exist
     #[arg(long)]
     ignore_value: bool,
 
-    /// updates the key using its current lease
+    /// Keep the lease, and change only the value; the key must exist
     #[arg(long)]
     ignore_lease: bool,
 
-    /// delete the key after this time: seconds, or a duration such as 10m
-    #[arg(long, value_name = "string", help_heading = OWN)]
+    /// Delete the key after this time: seconds, or a duration such as 10m
+    #[arg(long, value_name = "DURATION", help_heading = OWN)]
     ttl: Option<String>,
 }
 

@@ -25,7 +25,7 @@ use crate::done::Done;
 use crate::render::{JsonStyle, Page, Render};
 use crate::tables::CONCURRENT_REQUESTS;
 
-/// Role related commands
+/// Manage sets of permissions
 #[derive(Debug, Args)]
 pub(crate) struct Role {
     #[command(subcommand)]
@@ -34,24 +34,29 @@ pub(crate) struct Role {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Adds a new role
+    /// Create a role without permissions
     #[command(override_usage = "add <role name>")]
     Add(Name),
-    /// Deletes a role
+    /// Delete a role, and take it from all users
     #[command(override_usage = "delete <role name>")]
     Delete(Name),
-    /// Gets detailed information of a role
+    /// Show which keys a role may read and write
     #[command(override_usage = "get <role name>")]
     Get(Name),
-    /// Lists all roles
+    /// List the roles
     #[command(override_usage = "list")]
     List,
-    /// Grants a key to a role
+    /// Let a role access a key, a prefix or a range
+    ///
+    /// The type is read, write or readwrite. It replaces an earlier permission for the same range. The end key is not
+    /// part of the range.
     #[command(
         override_usage = "grant-permission [options] <role name> <permission type> <key> [endkey]"
     )]
     GrantPermission(Grant),
-    /// Revokes a key from a role
+    /// Take a permission from a role
+    ///
+    /// Name the keys exactly as they were granted. A part of a range cannot be revoked.
     #[command(override_usage = "revoke-permission <role name> <key> [endkey]")]
     RevokePermission(Revoke),
 }
@@ -86,11 +91,11 @@ struct Range {
     key: OsString,
     endkey: Option<OsString>,
 
-    /// every key with this prefix
+    /// Include all keys that begin with the key
     #[arg(long)]
     prefix: bool,
 
-    /// every key from this one on, in byte order
+    /// Include the key and all later ones, in byte order
     #[arg(long)]
     from_key: bool,
 }

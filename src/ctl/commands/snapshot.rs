@@ -27,7 +27,7 @@ use crate::context::Context;
 /// A download is written to the disk in pieces of this size.
 const WRITE_BACK_BYTES: u64 = 4 << 20;
 
-/// Manages etcd node snapshots
+/// Back up the cluster
 #[derive(Debug, Args)]
 pub(crate) struct Snapshot {
     #[command(subcommand)]
@@ -36,11 +36,13 @@ pub(crate) struct Snapshot {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Stores an etcd node backend snapshot to a given file
+    /// Download all data of one member to a file
+    ///
+    /// The member keeps serving. An existing file is replaced only after the download is verified. To restore it, use
+    /// `etcdutl snapshot restore`.
     #[command(
         override_usage = "save <filename>",
-        after_help = "  etcdctl snapshot save /backup/etcd-snapshot.db\n  \
-                      etcdctl --endpoints=127.0.0.1:3000 snapshot save /backup/etcd-snapshot.db"
+        after_help = "  etcdctl snapshot save backup.db --endpoints=10.0.0.2:2379"
     )]
     Save(Save),
 }
@@ -50,7 +52,7 @@ struct Save {
     path: OsString,
 
     /// Format of the file: `native` is the server's own, and `etcd` can be restored by etcd 3.5 to 3.7 and by kv
-    #[arg(long, value_name = "string", default_value = "native", help_heading = OWN)]
+    #[arg(long, value_name = "FORMAT", default_value = "native", help_heading = OWN)]
     format: String,
 }
 

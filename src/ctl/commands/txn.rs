@@ -26,28 +26,19 @@ use crate::context::Context;
 use crate::render::{JsonStyle, Page, Render};
 use crate::{arguments, input};
 
-/// Txn processes all the requests in one transaction
+/// Check conditions, and then read and write keys in one atomic step
 ///
-/// The transaction is read from standard input: three blocks of lines, each ended by an empty line.
-/// 1) conditions,
-/// 2) requests to apply if all conditions hold,
-/// 3) requests to apply if one does not.
+/// Standard input has three blocks: the conditions, the requests to run if all
+/// are true, and the requests to run otherwise. An empty line ends each block,
+/// even an empty block.
 ///
-/// For example, with -i:
+/// A condition compares value, version, create, mod or lease of a key with =,
+/// !=, < or >. Numbers need quotes too: create("owner") = "0" is true if the key
+/// does not exist. A request is a get, put or del command: put owner alice.
 ///
-/// compares:
-/// mod("key1") > "0"
-///
-/// success requests (get, put, del):
-/// put key1 "overwrote-key1"
-///
-/// failure requests (get, put, del):
-/// put key1 "created-key1"
-/// put key2 "some extra key"
-///
-/// A condition is ver, create, mod, value or lease of a key, then =, !=, < or >, then a quoted value.
+/// The output begins with SUCCESS or FAILURE. The exit code is 0 for both.
 #[derive(Debug, Args)]
-#[command(override_usage = "txn [options]", verbatim_doc_comment)]
+#[command(override_usage = "txn [options]")]
 pub(crate) struct Txn {
     /// Print a prompt for each part of the input
     #[arg(long, short)]

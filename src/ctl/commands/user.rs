@@ -17,7 +17,7 @@ use crate::tables::CONCURRENT_REQUESTS;
 
 const COLUMNS: [Column; 2] = [Column::Name("USER"), Column::Text("ROLES")];
 
-/// User related commands
+/// Manage who may log in
 #[derive(Debug, Args)]
 pub(crate) struct User {
     #[command(subcommand)]
@@ -26,28 +26,28 @@ pub(crate) struct User {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Adds a new user
+    /// Create a user, who can access no key until it gets a role
     #[command(override_usage = "add <user name or user:password> [options]")]
     Add(Add),
-    /// Deletes a user
+    /// Delete a user; the keys that it wrote stay
     #[command(override_usage = "delete <user name>")]
     Delete {
         #[arg(value_parser = text())]
         name: String,
     },
-    /// Gets detailed information of a user
+    /// Show the roles of a user
     #[command(override_usage = "get <user name> [options]")]
     Get(Get),
-    /// Lists all users
+    /// List the users
     #[command(override_usage = "list")]
     List,
-    /// Changes password of user
+    /// Set a new password; the user's clients must log in again
     #[command(override_usage = "passwd <user name> [options]")]
     Passwd(Passwd),
-    /// Grants a role to a user
+    /// Give a user the permissions of a role
     #[command(override_usage = "grant-role <user name> <role name>")]
     GrantRole(UserRole),
-    /// Revokes a role from a user
+    /// Take a role from a user
     #[command(override_usage = "revoke-role <user name> <role name>")]
     RevokeRole(UserRole),
 }
@@ -66,14 +66,14 @@ struct Add {
     name: String,
 
     /// Ask for the password; if false, read it from standard input
-    #[arg(long, value_name = "bool", default_value = "true", default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
+    #[arg(long, value_name = "BOOL", default_value = "true", default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
     interactive: bool,
 
-    /// Supply password from the command line flag
-    #[arg(long, value_name = "string", default_value = "")]
+    /// Set this password instead of asking; other local users can see a command line
+    #[arg(long, value_name = "PASSWORD", default_value = "")]
     new_user_password: String,
 
-    /// Create a user without password (CN based auth only)
+    /// Allow only a client certificate whose common name is the user's name
     #[arg(long)]
     no_password: bool,
 }
@@ -83,7 +83,7 @@ struct Get {
     #[arg(value_parser = text())]
     name: String,
 
-    /// Show permissions of roles granted to the user
+    /// Also show which keys each role may read and write
     #[arg(long)]
     detail: bool,
 }
@@ -94,7 +94,7 @@ struct Passwd {
     name: String,
 
     /// Ask for the password; if false, read it from standard input
-    #[arg(long, value_name = "bool", default_value = "true", default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
+    #[arg(long, value_name = "BOOL", default_value = "true", default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
     interactive: bool,
 }
 

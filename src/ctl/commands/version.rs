@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::context::Context;
 use crate::reporter::Reporter;
 
-/// Prints the version of etcdctl
+/// Print the release and the API that this client is compatible with
 #[derive(Debug, Args)]
 #[command(override_usage = "version")]
 pub(crate) struct Version;

@@ -42,7 +42,7 @@ Everyday commands:
 /// Maximum number of lines in the history file.
 const HISTORY_LINES: usize = 1000;
 
-/// Interactive shell with history and completion
+/// Type commands at a prompt, with history and completion
 ///
 /// Flags given here apply to every command. Without a terminal, it runs the lines of standard input.
 #[derive(Debug, Args)]

@@ -317,7 +317,7 @@ pub(crate) fn parse(words: Vec<String>) -> Result<Action, ParseError> {
 fn help(group: Option<&str>) -> String {
     let shown = group.map_or_else(String::new, |group| format!("{group} "));
     let mut out = format!(
-        "NAME:\n   etcdctl - A simple command line client for etcd.\n\nUSAGE:\n   etcdctl [global options] {shown}command [command options] [arguments...]\n\nCOMMANDS:\n"
+        "NAME:\n   etcdctl - read and change a cluster through the v2 API\n\nUSAGE:\n   etcdctl [global options] {shown}command [command options] [arguments...]\n\nCOMMANDS:\n"
     );
     let commands = COMMANDS.iter();
     for command in

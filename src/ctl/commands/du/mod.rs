@@ -52,8 +52,8 @@ const MIN_AGE_FOR_RATE: Duration = Duration::from_secs(5 * 60);
 pub(crate) struct Du {
     prefix: Option<OsString>,
 
-    /// Number of prefixes to show, largest first; 0 means all
-    #[arg(long, value_name = "int", default_value = "20")]
+    /// Show this many prefixes, largest first; 0 means all
+    #[arg(long, value_name = "N", default_value = "20")]
     limit: i64,
 
     /// Read the old versions even if there are many. This puts load on the server

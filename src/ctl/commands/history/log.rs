@@ -29,24 +29,24 @@ const MAX_LISTED_CHANGES: usize = 5;
 pub(crate) struct Log {
     prefix: Option<OsString>,
 
-    /// Only changes by this user, certificate name or IP address
-    #[arg(long, value_name = "string")]
+    /// Show only changes by this user, certificate name or IP address
+    #[arg(long, value_name = "NAME")]
     author: Option<String>,
 
-    /// Only changes of this type: create, update or delete. Keys that expired with their lease are omitted
-    #[arg(long = "type", value_name = "string")]
+    /// Show only changes of this type: create, update or delete. Keys that expired with their lease are omitted
+    #[arg(long = "type", value_name = "TYPE")]
     action: Option<String>,
 
-    /// Only changes from this revision or time on
-    #[arg(long, value_name = "string")]
+    /// Show only changes from this revision or time on
+    #[arg(long, value_name = "WHEN")]
     since: Option<String>,
 
-    /// Only changes up to this revision or time
-    #[arg(long, value_name = "string")]
+    /// Show only changes up to this revision or time
+    #[arg(long, value_name = "WHEN")]
     until: Option<String>,
 
-    /// Number of revisions to show; 0 means all. The default is 20, or all with --since
-    #[arg(long, value_name = "uint")]
+    /// Show this many revisions; 0 means all. The default is 20, or all with --since
+    #[arg(long, value_name = "N")]
     limit: Option<u64>,
 
     /// Print the oldest change first, and then wait for new ones

@@ -39,24 +39,24 @@ pub(crate) struct Undo {
     key: Option<OsString>,
     range_end: Option<OsString>,
 
-    /// All keys that begin with the key
+    /// Include all keys that begin with the key
     #[arg(long)]
     prefix: bool,
 
-    /// All keys from the key on, in byte order
+    /// Include the key and all later ones, in byte order
     #[arg(long)]
     from_key: bool,
 
     /// Undo all changes after this revision or time, such as '10 minutes ago' or 14:05
-    #[arg(long, value_name = "string")]
+    #[arg(long, value_name = "WHEN")]
     to: Option<String>,
 
     /// With --to: undo only the changes up to this revision or time, and skip keys that have changed again
-    #[arg(long, value_name = "string")]
+    #[arg(long, value_name = "WHEN")]
     until: Option<String>,
 
     /// Undo only this revision, and skip keys that have changed again. The key is then optional
-    #[arg(long, value_name = "int")]
+    #[arg(long, value_name = "REVISION")]
     revision: Option<i64>,
 
     /// Also write keys whose lease has ended. They will never expire

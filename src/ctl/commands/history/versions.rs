@@ -32,8 +32,8 @@ pub(crate) struct History {
     #[arg(id = "KEY")]
     key: OsString,
 
-    /// Number of versions to show; 0 means all
-    #[arg(long, value_name = "uint", default_value = "10")]
+    /// Show this many versions; 0 means all
+    #[arg(long, value_name = "N", default_value = "10")]
     limit: u64,
 }
 

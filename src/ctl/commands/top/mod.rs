@@ -42,12 +42,12 @@ pub(crate) struct Top {
     #[arg(long)]
     keys: bool,
 
-    /// Like --keys, but only for the keys below this prefix
-    #[arg(long, value_name = "string")]
+    /// Watch as with --keys, but only below this prefix
+    #[arg(long, value_name = "PREFIX")]
     prefix: Option<String>,
 
-    /// Number of prefixes and of clients to show, busiest first; 0 means all
-    #[arg(long, value_name = "uint", default_value = "10")]
+    /// Show this many prefixes and clients, busiest first; 0 means all
+    #[arg(long, value_name = "N", default_value = "10")]
     limit: u64,
 }
 

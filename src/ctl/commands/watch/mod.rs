@@ -14,7 +14,10 @@ use kv_text::go;
 use self::printer::Printer;
 use crate::context::Context;
 
-/// Watches events stream on keys or prefixes
+/// Print changes of keys as they happen
+///
+/// It runs until Ctrl-C, and does not print the current values. A command after -- runs for each change, with
+/// ETCD_WATCH_KEY, ETCD_WATCH_VALUE, ETCD_WATCH_EVENT_TYPE and ETCD_WATCH_REVISION in its environment.
 #[derive(Clone, Debug, Args)]
 #[command(
     override_usage = "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]"
@@ -23,23 +26,23 @@ pub(crate) struct Watch {
     /// The key range, and after `--` the command. They are one list, because clap does not see where `--` was.
     words: Vec<OsString>,
 
-    /// Interactive mode
+    /// Read lines such as `watch KEY` and `progress` from standard input
     #[arg(long, short)]
     interactive: bool,
 
-    /// Watch on a prefix if prefix is set
+    /// Watch all keys that begin with the key
     #[arg(long)]
     prefix: bool,
 
-    /// Revision to start watching
-    #[arg(long, value_name = "int", default_value = "0")]
+    /// Begin with the past changes from this revision on; 0 means only new ones
+    #[arg(long, value_name = "REVISION", default_value = "0")]
     rev: i64,
 
-    /// get the previous key-value pair before the event happens
+    /// Also print the value before each change
     #[arg(long)]
     prev_kv: bool,
 
-    /// get periodic watch progress notification from server
+    /// Print the current revision while nothing changes, by default every 10 minutes
     #[arg(long)]
     progress_notify: bool,
 }
