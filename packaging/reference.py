@@ -127,14 +127,14 @@ def flag_item(name, text, default=""):
 def flags_page(kv):
     help = Help(kv, "server")
     start = [flag_item(*row) for row in help.rows("Getting started")]
-    blocks, inert = ["## Getting started", "\n".join(start)], []
+    blocks = ["## Getting started", "\n".join(start)]
     for heading, text in help.sections.items():
         if heading not in ("Usage", "Getting started", "Examples"):
-            items = []
-            for name, default, about in find_all(r"^(--\S+) '(.*)'\n  (.*)", text, len(text.splitlines()) / 2):
-                (inert if about.startswith("No effect") else items).append(flag_item(name, about, default))
-            blocks += [f"## {heading.capitalize()}", "\n".join(items)]
-    return [*blocks, "## Flags without effect", "kv accepts these flags of etcd, so that existing settings work.", "\n".join(inert)]
+            rows = find_all(r"^(--\S+) '(.*)'\n  (.*)", text, len(text.splitlines()) / 2)
+            blocks += [f"## {heading.capitalize()}", "\n".join(flag_item(name, about, default) for name, default, about in rows)]
+    # The last group has the flags without effect.
+    blocks.insert(-1, "kv accepts these flags of etcd, so that existing settings work.")
+    return blocks
 
 
 def flag_list(title, rows):

@@ -94,7 +94,11 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             kv_cmdline::show(&flags::own_help());
             return ExitCode::from(OK);
         }
-        Ok(flags::Request::Help) => {
+        Ok(flags::Request::ShortHelp) if voice == Voice::Own => {
+            kv_cmdline::show(&kv_cmdline::help::present(flags::SHORT_HELP));
+            return ExitCode::from(OK);
+        }
+        Ok(flags::Request::Help | flags::Request::ShortHelp) => {
             kv_cmdline::eprint(flags::USAGE);
             kv_cmdline::show(&flags::help());
             return ExitCode::from(OK);

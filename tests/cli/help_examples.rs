@@ -165,6 +165,30 @@ fn every_help_has_a_tested_example_and_fits_80_columns() {
     assert!(count > 90, "{count}");
 }
 
+#[test]
+fn short_server_help_fits_one_screen_and_agrees_with_the_full_help() {
+    let short = text(&run("kv server -h", false));
+    let full = text(&run("kv server --help", false));
+    assert!(short.lines().count() < 24, "{short}");
+    assert!(short.lines().all(|line| line.len() <= 80), "{short}");
+
+    let (effective, inert) = full.split_once("Flags without effect:").expect("a group");
+    assert!(!effective.contains("No effect") && inert.contains("--max-wals"));
+
+    let flags = entries(&short, |heading| heading.starts_with("Common flags"));
+    let examples = entries(&short, |heading| heading == "Examples:");
+    assert_eq!((flags.len(), examples.len()), (12, 3));
+    for name in flags.iter().filter_map(|line| line.split(' ').next()) {
+        assert!(effective.contains(&format!("\n  {name} ")), "{name}");
+    }
+    for line in examples {
+        assert!(
+            example_lines().any(|tested| tested == line),
+            "not tested: {line}"
+        );
+    }
+}
+
 /// Passes the default of each flag to the last command of `path`, and to all commands below it. Returns their number.
 fn pass_defaults(path: &[&clap::Command]) -> usize {
     let (command, mut count) = (path[path.len() - 1], 0);

@@ -1,10 +1,10 @@
-//! The output of `--help`.
+//! The output of `-h` and `--help`.
 
 use std::fmt::Write;
 
 use kv_cmdline::examples;
 
-use super::FLAGS;
+use super::{FLAGS, Flag, Support};
 
 /// Printed on standard error for `--help` and after a syntax error.
 pub(crate) const USAGE: &str = "\
@@ -25,7 +25,7 @@ Usage:
 
 ";
 
-/// The end of the help of `kv server`. A terminal shows the end, so the most common flags come last.
+/// The flags of `kv server` that have no description in [`FLAGS`].
 const COMMON: &str = "\
 Getting started:
   --port PORT         Serve clients on localhost:PORT, and other members on the next port. It is short for the four \
@@ -35,28 +35,64 @@ integer nanoseconds.
   --version           Print the version.
 ";
 
+/// The output of `kv server -h`. It fits a screen of 80 by 24 characters.
+pub(crate) const SHORT_HELP: &str = "\
+Run a member of a cluster, or a single server
+
+Common flags (all: kv server --help):
+  --data-dir DIR                    Store the data here (default NAME.etcd)
+  --name NAME                       Name this member; unique in its cluster
+  --port PORT                       Serve only this machine (default port 2379)
+  --host HOST                       Serve other machines at this name or address
+  --join HOSTS                      Form a cluster with these machines
+  --init                            Create the cluster of --join once, and exit
+  --cluster-key-file FILE           Require TLS, with a key from kv cert init
+  --auto-compaction-retention TIME  Discard older history (default: keep all)
+  --quota-backend-bytes BYTES       Limit the database (default 2 GiB)
+  --memory-limit SIZE               Limit the memory, such as 2GiB
+  --log-level LEVEL                 Log from debug, info, warn or error upwards
+  --config-file FILE                Read settings from YAML; ignore other flags
+
+Examples:
+  kv server
+  kv server --port=4000 --data-dir=second.etcd
+  kv server --auto-compaction-retention=24h --memory-limit=2GiB
+";
+
 /// Returns the output of `kv server --help`.
 pub(crate) fn own_help() -> String {
-    let (flags, examples) = (help(), examples::section("kv server"));
+    let shown = FLAGS.iter().filter(|flag| !flag.is_hidden());
+    let (inert, effective): (Vec<_>, Vec<_>) =
+        shown.partition(|flag| flag.support == Support::Inert);
+
+    let examples = examples::section("kv server");
+    let flags = groups(&effective) + &group("Flags without effect", &inert);
     kv_cmdline::help::present(&format!(
-        "Run a member of a cluster, or a single server\n\nUsage:\n  kv server [flags]\n\n{flags}{COMMON}{examples}"
+        "Run a member of a cluster, or a single server\n\nUsage:\n  kv server [flags]\n{examples}\n{COMMON}\n{flags}\
+         Use \"kv server -h\" for the most common flags."
     ))
 }
 
-/// Returns the list of flags for `--help`.
+/// Returns the list of flags for `etcd --help`.
 pub(crate) fn help() -> String {
-    let mut out = String::new();
-    let shown = Vec::from_iter(FLAGS.iter().filter(|flag| !flag.is_hidden()));
-    for group in shown.chunk_by(|a, b| a.group == b.group) {
-        let _ = writeln!(out, "{}:", group[0].group);
-        for flag in group {
-            let default = match flag.name {
-                "data-dir" => "${name}.etcd",
-                _ => flag.default,
-            };
-            let _ = writeln!(out, "  --{} '{default}'\n    {}", flag.name, flag.help);
-        }
-        out.push('\n');
+    groups(&Vec::from_iter(
+        FLAGS.iter().filter(|flag| !flag.is_hidden()),
+    ))
+}
+
+fn groups(flags: &[&Flag]) -> String {
+    let groups = flags.chunk_by(|a, b| a.group == b.group);
+    groups.map(|flags| group(flags[0].group, flags)).collect()
+}
+
+fn group(heading: &str, flags: &[&Flag]) -> String {
+    let mut out = format!("{heading}:\n");
+    for flag in flags {
+        let default = match flag.name {
+            "data-dir" => "${name}.etcd",
+            _ => flag.default,
+        };
+        let _ = writeln!(out, "  --{} '{default}'\n    {}", flag.name, flag.help);
     }
-    out
+    out + "\n"
 }

@@ -13,6 +13,7 @@ pub enum Request {
     Run(Box<FlagValues>),
     Version,
     Help,
+    ShortHelp,
 }
 
 /// An invalid command line.
@@ -43,8 +44,10 @@ pub fn parse(args: &[String]) -> Result<Request, Refusal> {
             return Err(Refusal::Syntax(reason!("bad flag syntax: {word}")));
         }
         let Some(flag) = FoundFlag::find(name).filter(|flag| flag.is_typed()) else {
-            if name == "help" || name == "h" {
-                return Ok(Request::Help);
+            match name {
+                "help" => return Ok(Request::Help),
+                "h" => return Ok(Request::ShortHelp),
+                _ => {}
             }
             let text = written.undefined() + &suggestion(name);
             return Err(Refusal::Syntax(text.into()));
@@ -195,7 +198,7 @@ pub(crate) mod tests {
             parse(&words("--name x --version")),
             Ok(Request::Version)
         ));
-        assert!(matches!(parse(&words("-h")), Ok(Request::Help)));
+        assert!(matches!(parse(&words("-h")), Ok(Request::ShortHelp)));
         assert!(matches!(parse(&words("--help foo")), Ok(Request::Help)));
     }
 }

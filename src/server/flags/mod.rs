@@ -23,7 +23,7 @@ mod value;
 mod values;
 
 pub(crate) use self::environment::{Conflict, Note, is_shadowed, read_environment};
-pub(crate) use self::help::{USAGE, help, own_help};
+pub(crate) use self::help::{SHORT_HELP, USAGE, help, own_help};
 pub use self::line::{Refusal, Request, parse};
 pub(crate) use self::port::parse_with_port;
 pub use self::table::{Explicit, FLAGS, Flag, FlagValues, Support};
