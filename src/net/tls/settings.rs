@@ -33,6 +33,13 @@ const WEAK: [&str; 16] = [
     "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
 ];
 
+/// The suites of TLS 1.3. As in Go, a list may name them, and all of them are enabled regardless.
+const TLS_1_3: [&str; 3] = [
+    "TLS_AES_128_GCM_SHA256",
+    "TLS_AES_256_GCM_SHA384",
+    "TLS_CHACHA20_POLY1305_SHA256",
+];
+
 /// Which versions and suites may be used. The default is all that are safe.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -151,11 +158,14 @@ fn limited(names: &[String], newest: usize) -> Result<CryptoProvider, String> {
         let mut suites = provider.cipher_suites.iter();
         suites.any(|suite| suite.tls13().is_none() && has_name(suite.suite(), name))
     };
-    if let Some(name) = names.iter().find(|name| !known(name) && !is_weak(name)) {
+    let is_valid = |name: &str| known(name) || is_weak(name) || TLS_1_3.contains(&name);
+    if let Some(name) = names.iter().find(|name| !is_valid(name)) {
         return Err(format!("unexpected TLS cipher suite {name:?}"));
     }
     if newest == 0 && !names.iter().any(|name| known(name)) {
-        return Err("--cipher-suites has only weak cipher suites, which are not supported; add a stronger one".into());
+        return Err(
+            "--cipher-suites has no supported suite for TLS 1.2; add one with ECDHE and GCM".into(),
+        );
     }
     let is_chosen = |suite| names.iter().any(|name| has_name(suite, name));
     provider
@@ -204,13 +214,25 @@ mod tests {
                 "x",
                 Err("cipher suites cannot be configured when only TLS1.3 is enabled"),
             ),
+            (
+                "",
+                "",
+                "TLS_AES_256_GCM_SHA384,TLS_CHACHA20_POLY1305_SHA256",
+                Ok((2, 3)),
+            ),
+            (
+                "",
+                "",
+                "TLS_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
+                Ok((2, 4)),
+            ),
             ("", "", "x", Err(r#"unexpected TLS cipher suite "x""#)),
             (
                 "",
                 "TLS1.2",
                 "TLS_RSA_WITH_RC4_128_SHA",
                 Err(
-                    "--cipher-suites has only weak cipher suites, which are not supported; add a stronger one",
+                    "--cipher-suites has no supported suite for TLS 1.2; add one with ECDHE and GCM",
                 ),
             ),
         ];
