@@ -34,10 +34,27 @@ pub(crate) fn certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, R
     Ok(certificates)
 }
 
+/// Reads the first private key in a PEM file. As in Go, its label only has to end in `PRIVATE KEY`, and its content
+/// determines the format.
 pub(crate) fn key(path: &str) -> Result<PrivateKeyDer<'static>, Reason> {
-    let text = read(path)?;
-    PrivateKeyDer::from_pem_slice(&text)
-        .map_err(|_| reason!("tls: failed to find any PEM data in key input ({path})"))
+    let bytes = read(path)?;
+    let text = String::from_utf8_lossy(&bytes);
+    let text = Vec::from_iter(text.lines().map(with_standard_label)).join("\n");
+
+    let block = PrivateKeyDer::from_pem_slice(text.as_bytes())
+        .map_err(|_| reason!("tls: failed to find any PEM data in key input ({path})"))?;
+    PrivateKeyDer::try_from(block.secret_der().to_vec())
+        .map_err(|_| reason!("tls: failed to parse private key ({path})"))
+}
+
+/// Replaces a label such as `ED25519 PRIVATE KEY` in a line of a PEM file.
+fn with_standard_label(line: &str) -> &str {
+    let is_key = line.trim_end().ends_with(" PRIVATE KEY-----");
+    match line.split_once(' ') {
+        Some(("-----BEGIN", _)) if is_key => "-----BEGIN PRIVATE KEY-----",
+        Some(("-----END", _)) if is_key => "-----END PRIVATE KEY-----",
+        _ => line,
+    }
 }
 
 pub(crate) fn parse<'a>(
@@ -167,5 +184,27 @@ oMw/EaIU4YWNGoexP7ffp/svLkPSRluW7tbwTt7J8V0VobW7Pkvq9f5Z
         assert_eq!(read(&key), Ok(true));
         let refusal = "tls: private key does not match public key";
         assert_eq!(read(&other), Err(refusal.into()));
+    }
+
+    #[test]
+    fn key_loads_with_any_label_that_ends_in_private_key() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let path = file.path().display().to_string();
+        let provider = Settings::default().provider;
+
+        for (label, loads) in [
+            ("ECDSA PRIVATE KEY", true),
+            ("ED25519 PRIVATE KEY", true),
+            ("RSA PRIVATE KEY", true),
+            ("PUBLIC KEY", false),
+        ] {
+            let key = OLD_KEY.replace("PRIVATE KEY", label);
+            fs::write(&path, format!("{OLD_CERT}{key}")).expect("written");
+            assert_eq!(
+                Pair::read(&path, &path, &provider).is_ok(),
+                loads,
+                "{label}"
+            );
+        }
     }
 }
