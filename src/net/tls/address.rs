@@ -61,6 +61,11 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> i
     Err(io::Error::other(text))
 }
 
+/// Returns true if a DNS name of the certificate matches `host`.
+pub(crate) fn names_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
+    Names::of(certificate).is_ok_and(|names| names.match_host(host))
+}
+
 async fn resolves_to(host: String, remote: IpAddr) -> bool {
     let addresses = hosts::resolve(&host).await.unwrap_or_default();
     addresses
@@ -96,11 +101,11 @@ impl Names {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         self.hosts.iter().any(|host| {
             let host = host.trim_end_matches('.').to_ascii_lowercase();
-            match host.strip_prefix('*') {
+            match host.strip_prefix("*.") {
                 // A wildcard matches exactly one non-empty label.
                 Some(domain) => name
-                    .strip_suffix(domain)
-                    .is_some_and(|label| !label.is_empty() && !label.contains('.')),
+                    .split_once('.')
+                    .is_some_and(|(label, rest)| !label.is_empty() && rest == domain),
                 None => host == name,
             }
         })

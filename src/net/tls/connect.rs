@@ -159,7 +159,7 @@ impl LoadedClient {
         } else {
             Some(trusted.map_or_else(|| Trusted::read(&options.trusted_ca), Ok)?)
         };
-        let servers = ServerVerifier::new(trusted, options.rules(), provider.clone())?;
+        let servers = ServerVerifier::new(trusted, options.rules(), provider.clone());
         let builder = ClientConfig::builder_with_details(provider.clone(), clock.clone())
             .with_protocol_versions(versions)
             .map_err(|error| error.to_string())?

@@ -9,9 +9,7 @@ use std::time::Duration;
 
 use kv_base::{Reason, reason};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{
-    WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
-};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -25,9 +23,9 @@ use x509_parser::time::ASN1Time;
 use x509_parser::x509::X509Version;
 
 use super::errors::RevokedSerial;
-use super::files;
 use super::files::Revoked;
 use super::settings::Settings;
+use super::{address, files};
 
 type Certificate<'a> = CertificateDer<'a>;
 
@@ -226,6 +224,16 @@ pub(crate) fn check_time(certificate: &X509Certificate<'_>, now: UnixTime) -> Re
     Err(error.into())
 }
 
+/// Rejects a certificate that is not for the host `name`.
+pub(crate) fn check_name(leaf: &Certificate<'_>, name: &ServerName<'_>) -> Result<(), Error> {
+    let verified = verify_server_name(&ParsedCertificate::try_from(leaf)?, name);
+    match (verified, name) {
+        // webpki ignores a wildcard before a single label, such as `*.etcd`.
+        (Err(_), ServerName::DnsName(host)) if address::names_host(leaf, host.as_ref()) => Ok(()),
+        (verified, _) => verified,
+    }
+}
+
 /// Additional requirements for a valid certificate. Empty lists allow every name.
 #[derive(Debug, Default)]
 pub(crate) struct Rules {
@@ -253,12 +261,10 @@ impl Rules {
         let is_named = match (&self.common_names[..], &self.hosts[..]) {
             ([], []) => true,
             ([], hosts) => {
-                let leaf = ParsedCertificate::try_from(leaf)?;
-                let names = hosts
+                let mut names = hosts
                     .iter()
                     .flat_map(|host| ServerName::try_from(host.as_str()));
-                let mut names = names;
-                names.any(|name| verify_server_name(&leaf, &name).is_ok())
+                names.any(|name| check_name(leaf, &name).is_ok())
             }
             (names, _) => common_name(&parse(leaf)?).is_some_and(|name| names.contains(&name)),
         };
@@ -380,8 +386,6 @@ impl ClientCertVerifier for ClientVerifier {
 #[derive(Debug)]
 pub(crate) struct ServerVerifier {
     trusted: Option<Trusted>,
-    /// The verifier of certificate chains. `None` if there is no trusted CA.
-    chains: Option<Arc<WebPkiServerVerifier>>,
     rules: Rules,
     provider: Arc<CryptoProvider>,
 }
@@ -391,21 +395,12 @@ impl ServerVerifier {
         trusted: Option<Trusted>,
         rules: Rules,
         provider: Arc<CryptoProvider>,
-    ) -> Result<ServerVerifier, String> {
-        let roots = trusted.as_ref().map(|trusted| trusted.roots.clone());
-        let chains = match roots.filter(|roots| !roots.is_empty()) {
-            Some(roots) => {
-                let chains = WebPkiServerVerifier::builder_with_provider(roots, provider.clone());
-                Some(chains.build().map_err(|error| error.to_string())?)
-            }
-            None => None,
-        };
-        Ok(ServerVerifier {
+    ) -> ServerVerifier {
+        ServerVerifier {
             trusted,
-            chains,
             rules,
             provider,
-        })
+        }
     }
 }
 
@@ -415,32 +410,28 @@ impl ServerCertVerifier for ServerVerifier {
         leaf: &Certificate<'_>,
         others: &[Certificate<'_>],
         name: &ServerName<'_>,
-        ocsp: &[u8],
+        _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match (&self.trusted, &self.chains) {
+        let trusted = match &self.trusted {
+            Some(trusted) => trusted,
+            None if self.rules.is_empty() => return Ok(ServerCertVerified::assertion()),
             // Certificate verification is off, but only certain names are allowed. As in etcd, every certificate is
             // then rejected.
-            (None, _) if !self.rules.is_empty() => {
-                return Err(CertificateError::NotValidForName.into());
-            }
-            (None, _) => return Ok(ServerCertVerified::assertion()),
-            (Some(trusted), _) if trusted.has(leaf, Side::Server, now)? => {
-                verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
-            }
-            (Some(trusted), Some(chains)) => {
-                let verify = |chains: &WebPkiServerVerifier| {
-                    chains.verify_server_cert(leaf, others, name, ocsp, now)
-                };
-                verify(chains)?;
-                trusted.check_root_time(now, |roots| {
-                    let chains =
-                        WebPkiServerVerifier::builder_with_provider(roots, self.provider.clone());
-                    chains.build().is_ok_and(|chains| verify(&chains).is_ok())
-                })?;
-            }
-            (Some(_), None) => return Err(CertificateError::UnknownIssuer.into()),
+            None => return Err(CertificateError::NotValidForName.into()),
+        };
+
+        if !trusted.has(leaf, Side::Server, now)? {
+            let parsed = ParsedCertificate::try_from(leaf)?;
+            let algorithms = self.provider.signature_verification_algorithms.all;
+            let verify = |roots: &RootCertStore| {
+                verify_server_cert_signed_by_trust_anchor(&parsed, roots, others, now, algorithms)
+            };
+            verify(&trusted.roots)?;
+            trusted.check_root_time(now, |roots| verify(&roots).is_ok())?;
         }
+
+        check_name(leaf, name)?;
         self.rules.check(leaf, others)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -456,7 +447,7 @@ mod tests {
     use super::*;
 
     fn named(name: &str) -> (CertificateParams, KeyPair) {
-        let mut params = CertificateParams::new(vec!["host".to_string()]).unwrap();
+        let mut params = CertificateParams::new(vec!["host.etcd".to_string()]).unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
         (params, KeyPair::generate().unwrap())
     }
@@ -470,8 +461,8 @@ mod tests {
         let trusted = || Trusted::new(trusted.to_vec(), &RootCertStore::empty());
         let (provider, now) = (Settings::default().provider, UnixTime::now());
         let clients = ClientVerifier::new(trusted(), Rules::default(), provider.clone()).unwrap();
-        let servers = ServerVerifier::new(Some(trusted()), Rules::default(), provider).unwrap();
-        let host = ServerName::try_from("host").unwrap();
+        let servers = ServerVerifier::new(Some(trusted()), Rules::default(), provider);
+        let host = ServerName::try_from("host.etcd").unwrap();
         let client = clients.verify_client_cert(leaf, others, now);
         let server = servers.verify_server_cert(leaf, others, &host, &[], now);
         (client.is_ok(), server.is_ok())
@@ -533,6 +524,52 @@ mod tests {
         let trusted = [expired, valid];
         for (leaf, expected) in [(&old, false), (&new, true)] {
             assert_eq!(accepted(&trusted, leaf, &[]), (expected, expected));
+        }
+    }
+
+    #[test]
+    fn wildcard_matches_exactly_one_label() {
+        let key = KeyPair::generate().unwrap();
+        for (pattern, host, matches) in [
+            ("*.etcd", "etcd-0.etcd", true),
+            ("*.etcd", "A.ETCD", true),
+            ("*.etcd", "etcd", false),
+            ("*.etcd", "a.b.etcd", false),
+            ("*.etcd", "a.etcd.example", false),
+            ("*etcd", "my-etcd", false),
+            ("*", "etcd", false),
+            ("*.0.0.1", "127.0.0.1", false),
+        ] {
+            let params = CertificateParams::new([pattern.to_string()]).unwrap();
+            let leaf = params.self_signed(&key).unwrap();
+            let checked = check_name(leaf.der(), &ServerName::try_from(host).unwrap());
+            assert_eq!(checked.is_ok(), matches, "{pattern} {host}");
+        }
+    }
+
+    #[test]
+    fn short_wildcard_does_not_escape_name_constraints() {
+        let subtree = |name: &str| vec![rcgen::GeneralSubtree::DnsName(name.into())];
+        for (permitted_subtrees, excluded_subtrees, expected) in [
+            (vec![], vec![], true),
+            (subtree("example"), vec![], false),
+            (vec![], subtree("etcd"), false),
+            (vec![], subtree("host.etcd"), false),
+        ] {
+            let (mut params, key) = named("ca");
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.name_constraints = Some(rcgen::NameConstraints {
+                permitted_subtrees,
+                excluded_subtrees,
+            });
+            let ca = params.self_signed(&key).unwrap().der().clone();
+            let issuer = Issuer::new(params, key);
+
+            let params = CertificateParams::new(["*.etcd".to_string()]).unwrap();
+            let leaf = params
+                .signed_by(&KeyPair::generate().unwrap(), &issuer)
+                .unwrap();
+            assert_eq!(accepted(&[ca], leaf.der(), &[]), (expected, expected));
         }
     }
 }
