@@ -114,7 +114,7 @@ impl Pair {
 
 /// The serial numbers on a revocation list. As in etcd, the list's issuer and age are ignored.
 #[derive(Debug)]
-pub(crate) struct Revoked(HashSet<Vec<u8>>);
+pub(crate) struct Revoked(pub(super) HashSet<Vec<u8>>);
 
 impl Revoked {
     /// Reads a list in DER, as etcd does since 3.6, or in PEM, as earlier versions do.

@@ -16,6 +16,7 @@ mod settings;
 mod summary;
 mod threads;
 mod verify;
+mod version_1;
 
 use std::fmt;
 use std::ops::Range;

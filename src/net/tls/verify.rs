@@ -1,7 +1,10 @@
 //! Certificate verification: the chain of trust, allowed names, and revocation.
 //!
-//! webpki verifies the chain. This file adds one case that Go accepts and webpki does not: a certificate that is itself
-//! in the trusted file is accepted, even if it is marked as a CA. The certificates of `--auto-tls` are of this kind.
+//! webpki verifies the chain. kv adds three cases that Go accepts and webpki does not:
+//!
+//! - A certificate that is itself in the trusted file, even if it is marked as a CA, like those of `--auto-tls`.
+//! - A wildcard before a single label.
+//! - A client certificate of X.509 version 1: see [`Version1`].
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -25,6 +28,7 @@ use x509_parser::x509::X509Version;
 use super::errors::RevokedSerial;
 use super::files::Revoked;
 use super::settings::Settings;
+use super::version_1::Version1;
 use super::{address, files};
 
 type Certificate<'a> = CertificateDer<'a>;
@@ -128,12 +132,7 @@ impl Trusted {
         }
         let parsed = parse(certificate)?;
         check_time(&parsed, now)?;
-        let usage = parsed.extended_key_usage().ok().flatten();
-        let fits = usage.is_none_or(|usage| match side {
-            Side::Client => usage.value.any || usage.value.client_auth,
-            Side::Server => usage.value.any || usage.value.server_auth,
-        });
-        if fits {
+        if side.may_use(&parsed) {
             Ok(true)
         } else {
             Err(CertificateError::InvalidPurpose.into())
@@ -142,9 +141,20 @@ impl Trusted {
 }
 
 #[derive(Clone, Copy)]
-enum Side {
+pub(super) enum Side {
     Client,
     Server,
+}
+
+impl Side {
+    /// Returns true unless the extended key usage of the certificate excludes this side.
+    pub(super) fn may_use(self, certificate: &X509Certificate<'_>) -> bool {
+        let usage = certificate.extended_key_usage().ok().flatten();
+        usage.is_none_or(|usage| match self {
+            Side::Client => usage.value.any || usage.value.client_auth,
+            Side::Server => usage.value.any || usage.value.server_auth,
+        })
+    }
 }
 
 fn parse<'a>(certificate: &'a Certificate<'_>) -> Result<X509Certificate<'a>, Error> {
@@ -163,6 +173,16 @@ fn is_self_signed_ca(certificate: &Certificate<'_>) -> bool {
 pub(crate) fn objection(chain: &[Certificate<'_>], trusted: &[Certificate<'_>]) -> Option<Error> {
     use CertificateError::*;
     let (leaf, others) = chain.split_first()?;
+    let provider = Settings::default().provider;
+    let now = UnixTime::now();
+
+    if let Some(client) = Version1::parse(leaf, &provider) {
+        if trusted.is_empty() || trusted.contains(leaf) {
+            return None;
+        }
+        return client.verify(trusted, others, now).err();
+    }
+
     let parsed = match ParsedCertificate::try_from(leaf) {
         Ok(parsed) => parsed,
         Err(error) => return Some(error),
@@ -178,7 +198,6 @@ pub(crate) fn objection(chain: &[Certificate<'_>], trusted: &[Certificate<'_>]) 
     };
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(anchors.iter().cloned());
-    let (provider, now) = (Settings::default().provider, UnixTime::now());
     let algorithms = provider.signature_verification_algorithms.all;
     let server =
         verify_server_cert_signed_by_trust_anchor(&parsed, &roots, others, now, algorithms);
@@ -198,7 +217,7 @@ pub(crate) fn objection(chain: &[Certificate<'_>], trusted: &[Certificate<'_>]) 
 
 /// Returns true if a trusted certificate may sign others, by the rules of Go. webpki does not check this, so the owner
 /// of a directly trusted client certificate could otherwise sign one for `root`.
-fn may_sign(certificate: &Certificate<'_>) -> bool {
+pub(super) fn may_sign(certificate: &Certificate<'_>) -> bool {
     let Ok(parsed) = parse(certificate) else {
         return false;
     };
@@ -287,37 +306,6 @@ pub(crate) fn common_name(certificate: &X509Certificate<'_>) -> Option<String> {
     Some(name.to_string()).filter(|name| !name.is_empty())
 }
 
-/// The methods that rustls requires of both verifiers.
-macro_rules! verify_signatures {
-    () => {
-        fn verify_tls12_signature(
-            &self,
-            message: &[u8],
-            certificate: &Certificate<'_>,
-            signed: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, Error> {
-            let algorithms = &self.provider.signature_verification_algorithms;
-            verify_tls12_signature(message, certificate, signed, algorithms)
-        }
-
-        fn verify_tls13_signature(
-            &self,
-            message: &[u8],
-            certificate: &Certificate<'_>,
-            signed: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, Error> {
-            let algorithms = &self.provider.signature_verification_algorithms;
-            verify_tls13_signature(message, certificate, signed, algorithms)
-        }
-
-        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            self.provider
-                .signature_verification_algorithms
-                .supported_schemes()
-        }
-    };
-}
-
 /// Verifies client certificates.
 #[derive(Debug)]
 pub(crate) struct ClientVerifier {
@@ -348,6 +336,25 @@ impl ClientVerifier {
             provider,
         })
     }
+
+    fn verify_chain(
+        &self,
+        leaf: &Certificate<'_>,
+        others: &[Certificate<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let chains = self
+            .chains
+            .as_ref()
+            .ok_or(CertificateError::UnknownIssuer)?;
+        let verify = |chains: &dyn ClientCertVerifier| chains.verify_client_cert(leaf, others, now);
+        verify(&**chains)?;
+
+        self.trusted.check_root_time(now, |roots| {
+            let chains = WebPkiClientVerifier::builder_with_provider(roots, self.provider.clone());
+            chains.build().is_ok_and(|chains| verify(&*chains).is_ok())
+        })
+    }
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -362,24 +369,46 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         if !self.trusted.has(leaf, Side::Client, now)? {
-            let chains = self
-                .chains
-                .as_ref()
-                .ok_or(CertificateError::UnknownIssuer)?;
-            let verify =
-                |chains: &dyn ClientCertVerifier| chains.verify_client_cert(leaf, others, now);
-            verify(&**chains)?;
-            self.trusted.check_root_time(now, |roots| {
-                let chains =
-                    WebPkiClientVerifier::builder_with_provider(roots, self.provider.clone());
-                chains.build().is_ok_and(|chains| verify(&*chains).is_ok())
-            })?;
+            match Version1::parse(leaf, &self.provider) {
+                Some(leaf) => leaf.verify(&self.trusted.certificates, others, now)?,
+                None => self.verify_chain(leaf, others, now)?,
+            }
         }
         self.rules.check(leaf, others)?;
         Ok(ClientCertVerified::assertion())
     }
 
-    verify_signatures!();
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &Certificate<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        match Version1::parse(certificate, &self.provider) {
+            Some(leaf) => leaf.verify_tls12_signature(message, signed),
+            None => verify_tls12_signature(message, certificate, signed, algorithms),
+        }
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &Certificate<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        match Version1::parse(certificate, &self.provider) {
+            Some(leaf) => leaf.verify_tls13_signature(message, signed),
+            None => verify_tls13_signature(message, certificate, signed, algorithms),
+        }
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
+    }
 }
 
 /// Verifies server certificates. Without `trusted`, accepts any certificate unless the rules restrict names.
@@ -436,7 +465,31 @@ impl ServerCertVerifier for ServerVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    verify_signatures!();
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &Certificate<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        verify_tls12_signature(message, certificate, signed, algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &Certificate<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        verify_tls13_signature(message, certificate, signed, algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
+    }
 }
 
 #[cfg(test)]
