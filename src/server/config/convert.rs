@@ -77,6 +77,11 @@ fn with_effective_values(mut flags: FlagValues) -> FlagValues {
     if !BCRYPT_COSTS.contains(&flags.bcrypt_cost) {
         flags.bcrypt_cost = defaults.bcrypt_cost;
     }
+
+    // An operator who turns the JSON gateway off expects no other API over HTTP.
+    if !flags.explicit.enable_v2 {
+        flags.enable_v2 = flags.enable_gateway;
+    }
     flags
 }
 

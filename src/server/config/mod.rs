@@ -244,4 +244,16 @@ pub(crate) mod tests {
             "fd00::1".parse().ok()
         );
     }
+
+    #[test]
+    fn v2_follows_the_gateway_unless_its_flag_is_set() {
+        for (line, is_served) in [
+            ("", true),
+            ("--enable-v2=false", false),
+            ("--enable-grpc-gateway=false", false),
+            ("--enable-grpc-gateway=false --enable-v2", true),
+        ] {
+            assert_eq!(config(line).enable_v2, is_served, "{line}");
+        }
+    }
 }

@@ -80,7 +80,6 @@ impl Serve {
             "--initial-advertise-peer-urls=http://127.0.0.1:0".into(),
             flag("data-dir", self.data_dir.into()),
             // Expose only the discovery service to anonymous clients, and no other API.
-            "--enable-v2=false".into(),
             "--enable-grpc-gateway=false".into(),
             "--listen-client-urls=http://127.0.0.1:0".into(),
             flag("listen-client-http-urls", self.listen.clone().into()),

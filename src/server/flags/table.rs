@@ -123,7 +123,7 @@ flags! {
     reuse_port: bool = "socket-reuse-port", Bool, "false", Full, MEMBER, "Set SO_REUSEPORT on listening sockets.";
     socket_reuse_address: bool = "socket-reuse-address", Bool, "false", Full, MEMBER, "Set SO_REUSEADDR on listening sockets.";
     enable_gateway: bool = "enable-grpc-gateway", Bool, "true", Full, MEMBER, "Serve the JSON API under /v3/.";
-    enable_v2: bool = "enable-v2", Bool, "true", Full, MEMBER, "Serve the etcd v2 API under /v2/.";
+    enable_v2: bool = "enable-v2", Bool, "true", Full, MEMBER, "Serve the etcd v2 API under /v2/. If not set: like --enable-grpc-gateway.";
     raft_read_timeout: Duration = "raft-read-timeout", Duration, "5s", Inert, MEMBER, "No effect: --heartbeat-interval and --election-timeout determine when a peer connection times out.";
     raft_write_timeout: Duration = "raft-write-timeout", Duration, "5s", Inert, MEMBER, "No effect: see --raft-read-timeout.";
     feature_gates: Vec<String> = "feature-gates", Gates, "", Full, MEMBER, "Feature gates to turn on or off, as Name=true|false,…";
