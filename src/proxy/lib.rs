@@ -18,6 +18,7 @@
 //! | [`gateway`] | forwards TCP connections instead of calls |
 
 mod body;
+mod browsers;
 mod caller;
 mod command;
 mod discovery;

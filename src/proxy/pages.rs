@@ -16,6 +16,7 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 
 use super::body::Body;
+use super::browsers::BrowserFilter;
 
 /// Timeout for the read in a health check.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,6 +39,7 @@ pub(crate) struct Pages {
     pub(crate) permits: Arc<Semaphore>,
     /// Whether JSON gateway calls are forwarded. False with `--namespace`, because they would bypass the prefix.
     pub(crate) has_gateway: bool,
+    pub(crate) browsers: BrowserFilter,
     /// Configuration for connecting to this proxy like a client, used by `/proxy/health`.
     pub(crate) itself: Option<Config>,
 }
@@ -72,6 +74,10 @@ impl Pages {
 
     /// Forwards the request to a member. Each request uses its own connection.
     async fn forward(&self, request: Request<RequestBody>) -> Response<Body> {
+        if let Some(reason) = self.browsers.refusal(request.headers()) {
+            return answer(StatusCode::FORBIDDEN, TEXT, reason);
+        }
+
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             let status = StatusCode::SERVICE_UNAVAILABLE;
             return answer(

@@ -18,6 +18,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use super::browsers::BrowserFilter;
 use super::command::{Discovery, Gateway, Start};
 use super::front::{Front, MetricsService};
 use super::pages::Pages;
@@ -253,6 +254,11 @@ fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front
                 kv_overload::connections::connection_limit() / FORWARDED_SHARE,
             )),
             has_gateway: namespaced_client.is_none(),
+            browsers: BrowserFilter::new(
+                &start.listen_addr,
+                &start.advertise_client_url,
+                has_tls(start),
+            ),
             itself,
         },
         max_send: size_limit(start.max_send_bytes).unwrap_or(usize::MAX),
@@ -267,12 +273,17 @@ fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front
 /// certificate.
 fn itself(start: &Start) -> Config {
     let mut config = Config::new([start.advertise_client_url.clone()]);
-    config.tls = start.auto_tls || !start.cert_file.is_empty();
+    config.tls = has_tls(start);
     config.dialer = Dialer::new(tls::Options {
         skip_verify: start.trusted_ca_file.is_empty(),
         ..tls::Options::from_files(&start.cert_file, &start.key_file, &start.trusted_ca_file)
     });
     config
+}
+
+/// Returns true if the proxy serves its clients with TLS.
+fn has_tls(start: &Start) -> bool {
+    start.auto_tls || !start.cert_file.is_empty()
 }
 
 fn size_limit(bytes: Option<i64>) -> Option<usize> {

@@ -19,7 +19,8 @@ async function launch() {
   const paths = process.env.PATH.split(delimiter).map((dir) => join(dir, "chromium"));
   const executablePath = paths.find(existsSync);
   assert(executablePath, "chromium is not in PATH; on Debian, run: apt-get install chromium");
-  const browser = await chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-site-isolation-trials"] });
+  const args = ["--disable-gpu", "--disable-site-isolation-trials", "--no-proxy-server", "--host-resolver-rules=MAP *.test 127.0.0.1"];
+  const browser = await chromium.launch({ executablePath, args });
   const context = await browser.newContext({ viewport: DESKTOP, reducedMotion: "reduce", permissions: ["clipboard-read"] });
   context.setDefaultTimeout(TIMEOUT_MS);
   return context.newPage();
@@ -129,6 +130,17 @@ export async function visit({ url }, steps) {
     await page.setViewportSize(DESKTOP);
   }
   assert.deepEqual(problems, []);
+}
+
+/** Runs `script` in a page at `url`, and returns its result. All names in `.test` resolve to this machine. */
+export async function runAt(url, script, argument) {
+  page ??= await launch();
+  try {
+    await page.goto(url);
+    return await page.evaluate(script, argument);
+  } finally {
+    await page.goto("about:blank");
+  }
 }
 
 /** Declares a test that visits the page of a target. `steps` receives the tab and the cluster. */

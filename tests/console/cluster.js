@@ -96,7 +96,7 @@ function prefixRange(prefix) {
 export class Cluster {
   /** `command` starts a server. The other members reach each member through a relay that a test can cut. */
   static async start(command, size) {
-    const cluster = Object.assign(new Cluster(), { members: [], consoles: [] });
+    const cluster = Object.assign(new Cluster(), { members: [], tools: [] });
     const dir = mkdtempSync(join(scratch, "cluster-"));
     for (let index = 1; index <= size; index++) {
       const peerPort = await freePort();
@@ -124,15 +124,23 @@ export class Cluster {
   }
 
   stop() {
-    return Promise.all([...this.consoles, ...this.members.map((member) => member.process)].map(kill));
+    return Promise.all([...this.tools, ...this.members.map((member) => member.process)].map(kill));
   }
 
   /** Starts `kv console`. Returns its process, with the `url` that it printed. */
   async console(...flags) {
     const child = start([KV, "console", "--port=0", `--endpoints=${this.members.map(({ url }) => url)}`, ...flags]);
-    this.consoles.push(child);
+    this.tools.push(child);
     for await (const line of createInterface(child.stdout)) return Object.assign(child, { url: line.match(/http\S+/)[0] });
     throw new Error(`kv console printed no URL:\n${child.log}`);
+  }
+
+  /** Starts `kv proxy`, and returns its port. */
+  async proxy() {
+    const port = await freePort();
+    this.tools.push(start([KV, "proxy", `--listen-addr=127.0.0.1:${port}`, `--endpoints=${this.members.map(({ url }) => url)}`]));
+    await eventually(() => this.call("kv/range", { key: base64("ready") }, { member: { url: url(port) } }));
+    return port;
   }
 
   async call(path, request = {}, { member = this.members.find(({ process }) => children.has(process)), user } = {}) {

@@ -11,6 +11,7 @@ import { hostileTests } from "./hostile.js";
 import { keyTests } from "./keys.js";
 import { memberTests } from "./members.js";
 import { operatorTests } from "./operator.js";
+import { proxyTests } from "./proxy.js";
 import "./units.js";
 
 assert(KV, "KV is not set; run `make test-console`");
@@ -37,7 +38,7 @@ async function withUsers() {
 
 const EVERYWHERE = [keyTests, hostileTests, memberTests];
 
-target({ name: "kv", origins: true }, () => withConsole([KV, "server"]), [tokenTests, ...EVERYWHERE]);
+target({ name: "kv", origins: true }, () => withConsole([KV, "server"]), [tokenTests, proxyTests, ...EVERYWHERE]);
 target({ name: "kv with users", origins: true, authenticates: true }, withUsers, [operatorTests, accessTests, ...EVERYWHERE]);
 
 for (const version of process.env.REAL_ETCD ? ["3.4", "3.5", "3.6", "3.7"] : []) {
