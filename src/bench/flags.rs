@@ -219,6 +219,8 @@ impl Global {
 
     /// Opens the connections; client `i` uses connection `i % conns`.
     pub(crate) async fn connect(&self) -> Result<Vec<Client>, Failure> {
+        kv_cmdline::warn_of_ignored_setting(self.voice, &self.config(0)?);
+
         let mut connections = Vec::new();
         // Each connection starts with a different endpoint, to spread the load.
         for n in 0..self.conns.max(1) as usize {

@@ -43,6 +43,28 @@ impl Config {
         }
     }
 
+    /// Returns a warning if a security setting has no effect.
+    pub fn ignored_setting(&self) -> Option<&'static str> {
+        let tls = self.dialer.tls_options();
+        let has_ca = !tls.trusted_ca.is_empty();
+        let mut schemes = self.endpoints.iter().filter_map(|url| Address::read(url).0);
+        let wants_tls = self.tls || schemes.any(|scheme| scheme.requires_tls() == Some(true));
+
+        if wants_tls && !self.uses_tls() {
+            Some(
+                "the TLS settings have no effect, because the first endpoint has no TLS; use https://",
+            )
+        } else if has_ca && tls.skip_verify {
+            Some("the CA file has no effect, because the verification of servers is turned off")
+        } else if tls.cluster_key.is_some() && (has_ca || !tls.key.is_empty()) {
+            Some("--cacert and --key have no effect with --cluster-key-file")
+        } else if self.user.is_none() && self.password.is_some() {
+            Some("the password has no effect without a user name")
+        } else {
+            None
+        }
+    }
+
     /// Returns true if all endpoints are on this machine.
     pub fn is_local(&self) -> bool {
         let mut endpoints = self.endpoints.iter();

@@ -71,6 +71,15 @@ pub fn remark(text: impl Display) {
     eprint(&terminal::wrap(&format!("{text}\n"), terminal));
 }
 
+/// Warns if a security setting of a client has no effect. Under etcd's names, only a terminal gets the warning, so that
+/// scripts see etcd's output.
+pub fn warn_of_ignored_setting(voice: Voice, config: &kv_client::Config) {
+    let is_shown = voice == Voice::Own || Terminal::errors().is_some();
+    if let Some(warning) = config.ignored_setting().filter(|_| is_shown) {
+        remark(format_args!("Warning: {warning}."));
+    }
+}
+
 /// Prints `text` on standard error without adding a newline.
 pub fn eprint(text: &str) {
     // A write error on standard error cannot be reported.

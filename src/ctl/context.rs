@@ -117,6 +117,7 @@ impl Context {
         }
         let format = Format::parse(&globals.write_out, self.voice)?;
         let mut config = globals.config(&self.typed)?;
+        kv_cmdline::warn_of_ignored_setting(self.voice, &config);
         if self.voice == Voice::Own {
             // An explicit `--command-timeout` also applies to refused connections.
             let waits = self.is_set("command-timeout");

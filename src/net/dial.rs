@@ -89,6 +89,10 @@ impl Dialer {
         Ok((dialer, asks))
     }
 
+    pub fn tls_options(&self) -> &Options {
+        self.tls.options()
+    }
+
     /// Reads the TLS files, and fails if they are invalid.
     pub fn check(&self) -> Result<(), Reason> {
         self.tls.check()

@@ -39,6 +39,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn gateway(mut gateway: Gateway) -> ExitCode {
     kv_net::raise_file_limit();
+    if !gateway.trusted_ca_file.is_empty() {
+        warn!("--trusted-ca-file has no effect: the gateway verifies neither members nor clients");
+    }
+
     let run = async {
         let records = discover(&gateway.discovery, &mut gateway.endpoints).await?;
         gateway::run(gateway, records).await
@@ -114,6 +118,30 @@ fn check(start: &Start) -> Result<(), String> {
             "--enable-pprof has no effect, because there is no Go runtime; profile this process with `perf record --pid`"
         );
     }
+    check_tls(start)
+}
+
+/// Reports the TLS flags that have no effect. Fails where etcd does.
+fn check_tls(start: &Start) -> Result<(), String> {
+    let verifies_clients = !start.trusted_ca_file.is_empty();
+    if !verifies_clients && !start.client_crl_file.is_empty() {
+        warn!("--client-crl-file has no effect without --trusted-ca-file");
+    }
+    if has_tls(start) {
+        return Ok(());
+    }
+
+    if verifies_clients {
+        return Err("--trusted-ca-file needs --cert-file and --key-file; to verify the cluster, use --cacert".into());
+    }
+    if Url::parse(&start.metrics_addr).is_ok_and(|url| url.is_secure()) {
+        return Err("--metrics-addr with TLS needs --cert-file and --key-file".into());
+    }
+
+    let limits_versions = start.tls_min_version == "TLS1.3" || !start.tls_max_version.is_empty();
+    if limits_versions || !start.listen_cipher_suites.is_empty() {
+        warn!("the flags for TLS versions and cipher suites have no effect without --cert-file");
+    }
     Ok(())
 }
 
@@ -149,6 +177,9 @@ async fn run(mut start: Start) -> Result<ShutdownCause, Failure> {
         "listening for gRPC proxy client requests"
     );
     let config = upstream(&start)?;
+    if let Some(warning) = config.ignored_setting() {
+        warn!("{warning}");
+    }
     let client = Client::connect(config).await?;
     let stop = CancellationToken::new();
     let front = Arc::new(front(&start, client, stop.clone())?);

@@ -32,6 +32,7 @@ use super::call::VIA_GATEWAY;
 use super::config::Config;
 use super::discovery;
 use super::flags::FlagValues;
+use super::http::cors::{host_allowed, origin_allowed, without_port};
 use super::http::{EXPOSITION, JSON, MAX_FORM_BYTES, answer, empty, error_response};
 use super::tls::Tls;
 
@@ -105,11 +106,12 @@ pub(crate) async fn run(
         let members = members.members().map_err(Fault::Misconfigured)?;
         peers = members.values().flatten().cloned().collect();
     }
-    let client_tls = if config.client_tls.is_empty() {
+    let mut client_tls = if config.client_tls.is_empty() {
         config.peer_tls.clone()
     } else {
         config.client_tls.clone()
     };
+    client_tls.settings = tls.dialer.tls_options().settings.clone();
     let proxy = Arc::new(Proxy {
         endpoints: Mutex::default(),
         dialer: Dialer::new(client_tls),
@@ -223,6 +225,11 @@ async fn fetch_members(dialer: &Dialer, peers: &[Url]) -> Option<(Vec<Url>, Vec<
 
 impl kv_net::Service for Proxy {
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
+        if !self.admits(request.headers(), &remote) {
+            let text = "httpproxy: the origin or the host is not in --cors or --host-whitelist";
+            return error_response(StatusCode::FORBIDDEN, text);
+        }
+
         match request.uri().path() {
             "/metrics" => {
                 kv_runtime::resource_usage::measure();
@@ -249,6 +256,19 @@ impl kv_net::Service for Proxy {
 }
 
 impl Proxy {
+    /// Applies `--cors` and `--host-whitelist`.
+    fn admits(&self, headers: &HeaderMap, remote: &Remote) -> bool {
+        let origin = headers.get(header::ORIGIN);
+        let host = headers
+            .get(header::HOST)
+            .and_then(|host| host.to_str().ok());
+        let host = without_port(host.unwrap_or_default());
+
+        let allows_origin = origin.is_none() || origin_allowed(&self.flags.cors, origin);
+        let allows_host = remote.is_secure || host_allowed(&self.flags.host_whitelist, host);
+        allows_origin && allows_host
+    }
+
     fn set_endpoints(&self, urls: Vec<Url>) {
         let mut endpoints = self.endpoints.lock();
         let known = endpoints.iter().map(|endpoint| &endpoint.url);

@@ -122,6 +122,32 @@ fn v2_proxy_forwards_requests() {
 }
 
 #[test]
+fn v2_proxy_applies_cors_and_the_host_whitelist() {
+    let dir = TempDir::new("v2-proxy-origins");
+    let flags = [
+        "--proxy=on",
+        "--cors=http://good:80",
+        "--host-whitelist=good",
+    ];
+    let mut proxy = Server::prepare(dir.path(), &flags);
+    proxy.spawn();
+    poll(&proxy, "GET /metrics", "403");
+
+    for (headers, status) in [
+        ("Host: good", "200"),
+        ("Host: good\r\nOrigin: http://good:80", "200"),
+        ("Host: good\r\nOrigin: http://other:80", "403"),
+        ("Host: other", "403"),
+    ] {
+        let request = format!(
+            "GET /v2/config/local/proxy HTTP/1.1\r\n{headers}\r\nConnection: close\r\n\r\n"
+        );
+        let answer = crate::harness::http::http(&proxy, &request);
+        assert_eq!(answer.split(' ').nth(1), Some(status), "{headers}");
+    }
+}
+
+#[test]
 fn extreme_ttls_and_indexes_are_handled() {
     let dir = TempDir::new("v2-numbers");
     let server = Server::start(dir.path(), &[]);

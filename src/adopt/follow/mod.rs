@@ -141,6 +141,10 @@ impl Follow {
         };
         let (dialer, needs_tls) = Dialer::of_user(options).map_err(Failure::args)?;
         (to.dialer, to.tls) = (dialer, needs_tls || !globals.insecure_transport);
+
+        for config in [&from, &to] {
+            kv_cmdline::warn_of_ignored_setting(kv_cmdline::Voice::Own, config);
+        }
         Ok((from, to))
     }
 }

@@ -122,7 +122,7 @@ impl MakeMirror {
         if user.is_some() && password.is_none() && !self.dest_user.contains(':') {
             password = Some(context.reporter().ask_password("Destination Password: ")?);
         }
-        Ok(kv_client::Config {
+        let config = kv_client::Config {
             endpoints: vec![self.destination.clone()],
             dialer,
             tls: asks || !self.dest_insecure_transport,
@@ -130,7 +130,9 @@ impl MakeMirror {
             password,
             token: None,
             ..context.settings()?.config.clone()
-        })
+        };
+        kv_cmdline::warn_of_ignored_setting(context.voice, &config);
+        Ok(config)
     }
 }
 

@@ -123,8 +123,15 @@ impl Client {
         let mut endpoints: Vec<String> = endpoints.collect();
         if let Some(domain) = flag(line, "discovery-srv") {
             let name = std::env::var("ETCDCTL_DISCOVERY_SRV_NAME").unwrap_or_default();
-            let found = discover(&domain, &name, true).await;
-            (endpoints, _) = found.map_err(fail)?;
+            let allows_plain = line.is_on("insecure-discovery")
+                || std::env::var("ETCDCTL_INSECURE_DISCOVERY").is_ok_and(|value| !value.is_empty());
+            let (found, ignored) = discover(&domain, &name, allows_plain).await.map_err(fail)?;
+            for url in ignored {
+                kv_cmdline::remark(format_args!(
+                    "ignoring discovered insecure endpoint {url:?}"
+                ));
+            }
+            endpoints = found;
         }
         let time = |name, default| match line.get(name) {
             Some(text) => go::parse_duration(text).map_err(fail),
@@ -134,7 +141,12 @@ impl Client {
         let file = |name| flag(line, name).unwrap_or_default();
         let [cert, key, ca] = ["cert-file", "key-file", "ca-file"].map(file);
         let options = tls::Options::from_files(&cert, &key, &ca);
-        let (dialer, _) = Dialer::of_user(options).map_err(fail)?;
+        let (dialer, tls) = Dialer::of_user(options).map_err(fail)?;
+        let config = kv_client::Config {
+            tls,
+            ..kv_client::Config::new(endpoints.first())
+        };
+        kv_cmdline::warn_of_ignored_setting(kv_cmdline::Voice::Etcd, &config);
         Ok(Client {
             dialer,
             endpoints,

@@ -45,6 +45,10 @@ impl Connector {
         }
     }
 
+    pub(crate) fn options(&self) -> &Options {
+        &self.options
+    }
+
     /// Returns a copy that accepts any server certificate.
     pub(crate) fn unverified(&self) -> Connector {
         Connector::new(Options {

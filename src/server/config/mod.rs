@@ -15,6 +15,7 @@
 //! | `defaults` | defaults that depend on other flags |
 //! | `host` | the URLs and TLS options that follow from `--host` and `--cluster-key-file` |
 //! | `check` | invalid combinations, and warnings |
+//! | `ignored` | warnings about security flags that have no effect |
 //! | `convert` | conversion of each value; `gates` and `retention` have their own rules |
 //! | `bootstrap` | the members in `--initial-cluster` |
 //! | [`source`] | discovery of the initial members |
@@ -27,6 +28,7 @@ mod convert;
 mod defaults;
 mod gates;
 mod host;
+mod ignored;
 mod logging;
 mod retention;
 pub(crate) mod source;

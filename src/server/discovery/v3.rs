@@ -28,7 +28,7 @@ impl Registry {
         let (user, password) = (&config.discovery_user, &config.discovery_password);
         let (user, password) = user.split_once(':').unwrap_or((user, password));
         let given = |text: &str| Some(text.to_string()).filter(|text| !text.is_empty());
-        let client = Client::connect(kv_client::Config {
+        let settings = kv_client::Config {
             dial_timeout: config.discovery_dial_timeout,
             request_timeout: Some(config.discovery_request_timeout),
             keepalive: Keepalive {
@@ -41,7 +41,12 @@ impl Registry {
             user: given(user),
             password: given(password),
             ..kv_client::Config::new(&config.discovery_endpoints)
-        });
+        };
+        if let Some(warning) = settings.ignored_setting() {
+            tracing::warn!("discovery: {warning}");
+        }
+
+        let client = Client::connect(settings);
         Ok(Registry {
             client: client.await.map_err(|error| error.to_string())?,
             token: config.discovery_token.clone(),

@@ -35,6 +35,14 @@ impl Tokens {
                 return Err(BAD_OPTIONS.into());
             }
         }
+
+        for name in options.keys() {
+            let is_for_jwt = matches!(*name, "sign-method" | "pub-key" | "priv-key" | "ttl");
+            if kind != "jwt" || !is_for_jwt {
+                tracing::warn!("the option {name:?} of --auth-token has no effect");
+            }
+        }
+
         match kind {
             "" => Ok(Tokens::Off),
             "simple" => Ok(Tokens::Simple),

@@ -81,10 +81,13 @@ pub(crate) fn configure(
         return Err(early(Reason::os(&error)));
     }
     let checked = Config::check(&typed);
-    if checked.is_ok() {
+    if let Ok(config) = &checked {
         let default_warnings = config::default_warnings(&typed, voice);
         let default_warnings = default_warnings.iter().filter(|_| !telemetry::is_plain());
         for warning in default_warnings.chain(&config::warnings(&typed)) {
+            warn!("{warning}");
+        }
+        for warning in config.ignored_security_flags() {
             warn!("{warning}");
         }
     }
