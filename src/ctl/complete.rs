@@ -63,6 +63,14 @@ pub(crate) fn ask(query: Query<'_>, config: Config, timeout: Duration) -> Vec<Ca
     };
     // Ignore errors and timeouts: completion must not print messages while the user types.
     let _ = driver::block_on(async { Ok(tokio::time::timeout(timeout, asking).await) });
+
+    // A key such as `--endpoints=…` would act as a flag, and a line break in a name would add a candidate.
+    found.retain(|candidate| !candidate.word.starts_with('-'));
+    for candidate in &mut found {
+        candidate
+            .about
+            .retain(|letter| letter.is_alphanumeric() || " ._-".contains(letter));
+    }
     found
 }
 

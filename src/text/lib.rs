@@ -142,10 +142,13 @@ pub fn quote_for_shell(word: &str) -> String {
     if !word.is_empty() && word.chars().all(is_plain) {
         word.into()
     } else {
-        format!(
-            "'{}'",
-            word.replace(char::is_control, "?").replace('\'', r"'\''")
-        )
+        // Backslashes go outside the quotes too, because fish reads them as escapes within.
+        let escape = |letter: char| match letter {
+            '\'' | '\\' => format!(r"'\{letter}'"),
+            _ if letter.is_control() => "?".into(),
+            _ => letter.into(),
+        };
+        format!("'{}'", String::from_iter(word.chars().map(escape)))
     }
 }
 

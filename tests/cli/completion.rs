@@ -5,9 +5,28 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::harness::shell::{Shell, run, text};
-use crate::harness::{Server, TempDir, binary};
+use crate::harness::{Server, TempDir, binary, block_on, cluster};
 
 const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
+
+/// Each shell, its command, and the line that loads the completion of the program NAME.
+const SHELLS: [(&str, &str, &str); 3] = [
+    (
+        "bash",
+        "bash --noprofile --norc -i",
+        "source <(NAME completion bash)\n",
+    ),
+    (
+        "zsh",
+        "zsh -f -i -o interactivecomments",
+        "autoload -Uz compinit; compinit -u -D; source <(NAME completion zsh)\n",
+    ),
+    (
+        "fish",
+        "fish --no-config -i -C 'function fish_prompt; echo -n \"ready> \"; end'",
+        "NAME completion fish | source\n",
+    ),
+];
 
 /// Creates a symbolic link to the program in `dir` for each of its names.
 fn link_names(dir: &Path) {
@@ -151,24 +170,7 @@ fn tab_completes_in_the_real_shells() {
         &format!("kv put '/odd & key' found-odd --endpoints={at}"),
         false,
     );
-    let shells = [
-        (
-            "bash",
-            "bash --noprofile --norc -i",
-            "source <(NAME completion bash)\n",
-        ),
-        (
-            "zsh",
-            "zsh -f -i",
-            "autoload -Uz compinit; compinit -u -D; source <(NAME completion zsh)\n",
-        ),
-        (
-            "fish",
-            "fish --no-config -i -C 'function fish_prompt; echo -n \"ready> \"; end'",
-            "NAME completion fish | source\n",
-        ),
-    ];
-    for (shell, command, set_up) in shells {
+    for (shell, command, set_up) in SHELLS {
         assert!(is_installed(shell), "{shell} must be installed");
         for name in ["kv", "etcdctl"] {
             let mut shell_session = Shell::start(command, dir.path(), &at);
@@ -210,4 +212,49 @@ fn the_client_shell_completes_commands_and_keeps_its_history() {
     // Press Ctrl-P twice, because the last line in the history is `exit`.
     session.types("\x10\x10\r");
     session.shows("found-it");
+}
+
+/// Each key creates the file `ran` if a shell runs it. The first letter selects the key.
+const HOSTILE_KEYS: [&str; 8] = [
+    "a$(touch ran)",
+    "b`touch ran`",
+    "c;touch ran;",
+    "d(touch ran)",
+    "e';touch ran;'",
+    "f\";touch ran;\"",
+    "g\\';touch ran;#",
+    "h\ntouch ran",
+];
+
+#[test]
+#[ignore = "full set: needs other programs"]
+fn no_shell_runs_a_completed_or_suggested_key() {
+    let dir = TempDir::new("hostile-keys");
+    link_names(dir.path());
+    let server = Server::start(dir.path(), &[]);
+    let at = server.client_url();
+    for key in HOSTILE_KEYS.into_iter().chain(["--endpoints=other"]) {
+        block_on(cluster::put(&server, key)).expect("a put");
+    }
+    let words = offered(dir.path(), &format!("kv --endpoints={at} get "));
+    assert_eq!(words, ["c;touch ran;", "d(touch ran)"]);
+
+    for (shell, command, set_up) in SHELLS {
+        let mut session = Shell::start(command, dir.path(), &at);
+        session.shows("ready> ");
+        session.types(&set_up.replace("NAME", "kv"));
+        session.shows("ready> ");
+
+        for key in HOSTILE_KEYS {
+            // A shell may have closed the quote. If so, the next one is in a comment.
+            let completed = ["", "\"", "'"].map(|quote| format!("{quote}{}\t #{quote}", &key[..1]));
+            let suggested = kv_text::quote_for_shell(key);
+            for word in completed.into_iter().chain([suggested]) {
+                session.types(&format!("kv -w json get {word}\n"));
+                session.shows("cluster_id");
+                session.shows("ready> ");
+                assert!(!dir.path().join("ran").exists(), "{shell}: {word}");
+            }
+        }
+    }
 }

@@ -18,6 +18,10 @@ const SHELLS: &[(&str, &str)] = &[
     ("powershell", include_str!("script.ps1")),
 ];
 
+/// The characters that can end quotes, or that a shell expands within quotes or backticks. Their escapes depend on the
+/// context of the word, which only the shell knows. So a candidate with one of them is not offered.
+const ACTIVE_IN_QUOTES: [char; 6] = ['$', '`', '!', '\\', '"', '\''];
+
 /// Returns the completion script of `program`, or `None` for an unknown shell.
 pub fn script(shell: &str, program: &str) -> Option<String> {
     let (_, script) = SHELLS.iter().find(|(name, _)| *name == shell)?;
@@ -81,8 +85,14 @@ impl PartialLine {
 }
 
 /// Formats the candidates for a shell. `asked` holds the shell's name, the line, and any shell-specific arguments.
-pub fn answer(asked: &[String], typed: &PartialLine, candidates: Vec<Candidate>) -> String {
+pub fn answer(asked: &[String], typed: &PartialLine, mut candidates: Vec<Candidate>) -> String {
     let (shell, more) = (&asked[0][..], asked.get(2..).unwrap_or_default());
+    candidates.retain(|candidate| match shell {
+        // PowerShell inserts a candidate without quoting it.
+        "powershell" => candidate.word.chars().all(is_plain),
+        _ => !candidate.word.contains(ACTIVE_IN_QUOTES),
+    });
+
     if shell == "bash" {
         let text = more.first().map_or("", String::as_str);
         // Bash passes COMP_TYPE: 33, 63 and 64 list the candidates; 9, 37 and 42 insert them.
@@ -111,7 +121,12 @@ pub fn for_cobra(typed: &str, candidates: &[Candidate]) -> String {
         let line = format!("{}\t{}", &candidate.word[from..], candidate.about);
         format!("{}\n", line.trim_end())
     };
-    candidates.iter().map(line).collect::<String>() + ":4\n"
+
+    // Cobra's scripts pass the candidates to `eval` and `compgen -W`, which run substitutions.
+    let plain = candidates
+        .iter()
+        .filter(|candidate| candidate.word.chars().all(is_plain));
+    plain.map(line).collect::<String>() + ":4\n"
 }
 
 /// Formats the candidates for bash, which replaces `text`, a suffix of the last word, with a candidate verbatim.
@@ -139,11 +154,15 @@ fn for_bash(typed: &PartialLine, text: &str, candidates: Vec<Candidate>, lists: 
     candidates.into_iter().map(line).collect()
 }
 
+/// Returns true for a character that needs no escape.
+fn is_plain(letter: char) -> bool {
+    letter.is_alphanumeric() || "/._-+=:,@%~^".contains(letter)
+}
+
 /// Escapes shell metacharacters with backslashes.
 fn quoted(word: &str) -> String {
-    let plain = |letter: char| letter.is_alphanumeric() || "/._-+=:,@%~^".contains(letter);
     word.chars().fold(String::new(), |mut quoted, letter| {
-        quoted.extend((!plain(letter)).then_some('\\'));
+        quoted.extend((!is_plain(letter)).then_some('\\'));
         quoted.push(letter);
         quoted
     })
@@ -213,5 +232,17 @@ mod tests {
         ];
         let answer = for_bash(&PartialLine::read("kv g"), "g", two, true);
         assert_eq!(answer, "get  (reads)\nget-all\n");
+    }
+
+    #[test]
+    fn scripts_that_do_not_quote_get_only_plain_words() {
+        let candidates = ["a/b", "a;b", "a b", "a(b)", "a$b"].map(|word| Candidate::new(word, ""));
+        assert_eq!(for_cobra("a", &candidates), "a/b\n:4\n");
+
+        let typed = PartialLine::read("kv get a");
+        assert_eq!(
+            answer(&["powershell".into()], &typed, candidates.into()),
+            "a/b\t\n"
+        );
     }
 }
