@@ -30,6 +30,7 @@ use std::fmt::Display;
 use std::io;
 use std::io::Write;
 use std::process::ExitCode;
+use std::sync::LazyLock;
 
 pub use diagnostics::Diagnostics;
 pub use failure::{Exit, Failure};
@@ -59,6 +60,7 @@ pub fn print_error(voice: Voice, failure: &Failure) {
     let mut text = format!("Error: {message}\n{}", failure.advice);
     if voice == Voice::Own {
         text.push_str(&advice::paragraph(failure));
+        text = terminal::escape_controls(&text);
         let label = Terminal::paint(Terminal::errors(), Colour::Error, "Error:");
         text = terminal::wrap(&text, Terminal::errors()).replacen("Error:", &label, 1);
     }
@@ -68,7 +70,11 @@ pub fn print_error(voice: Voice, failure: &Failure) {
 /// Prints a line on standard error, so that it does not mix with the command's output. As `kv`, wraps it at a terminal.
 pub fn remark(text: impl Display) {
     let terminal = Terminal::errors().filter(|_| Voice::current() == Voice::Own);
-    eprint(&terminal::wrap(&format!("{text}\n"), terminal));
+    let mut line = format!("{text}\n");
+    if terminal.is_some() {
+        line = terminal::escape_controls(&line);
+    }
+    eprint(&terminal::wrap(&line, terminal));
 }
 
 /// Warns if a security setting of a client has no effect. Under etcd's names, only a terminal gets the warning, so that
@@ -87,7 +93,20 @@ pub fn eprint(text: &str) {
 }
 
 /// Writes to standard output and flushes: a reader may be waiting, and a child process may write next.
+/// As `kv`, escapes control characters at a terminal.
 pub fn write(bytes: &[u8]) -> Result<(), Failure> {
+    static ESCAPES: LazyLock<bool> =
+        LazyLock::new(|| Voice::current() == Voice::Own && Terminal::output().is_some());
+
+    if *ESCAPES {
+        write_unescaped(terminal::escape_controls(&String::from_utf8_lossy(bytes)).as_bytes())
+    } else {
+        write_unescaped(bytes)
+    }
+}
+
+/// Like [`write()`], for output that moves the cursor.
+pub fn write_unescaped(bytes: &[u8]) -> Result<(), Failure> {
     let mut output = io::stdout().lock();
     let written = output.write_all(bytes).and_then(|()| output.flush());
     // The reader has closed the pipe. Exit with 141, like a process killed by SIGPIPE.

@@ -27,7 +27,7 @@ impl Voice {
         }
     }
 
-    /// Returns the output style of this process. Only [`crate::remark`] uses it, to decide whether to wrap a line. All
+    /// Returns the output style of this process. Only the functions that print use it, to wrap and escape text. All
     /// other code gets the voice from its caller.
     pub(super) fn current() -> Voice {
         Voice::of(&Vec::from_iter(std::env::args_os().take(1)))

@@ -98,6 +98,27 @@ pub enum Colour {
     Bold = 1,
 }
 
+/// Escapes control characters as JSON does, because keys, values and names must not control the terminal. Keeps line
+/// breaks, tabs and the codes of [`Terminal::paint`].
+pub fn escape_controls(text: &str) -> String {
+    const STYLES: [&str; 7] = ["[0m", "[1m", "[2m", "[31m", "[32m", "[33m", "[36m"];
+
+    let mut escaped = String::with_capacity(text.len());
+    for (at, letter) in text.char_indices() {
+        let is_harmless = match letter {
+            '\n' | '\t' => true,
+            '\x1b' => STYLES.iter().any(|style| text[at + 1..].starts_with(style)),
+            _ => !letter.is_control(),
+        };
+        if is_harmless {
+            escaped.push(letter);
+        } else {
+            escaped += &format!("\\u{:04x}", u32::from(letter));
+        }
+    }
+    escaped
+}
+
 /// Wraps `text` between words if it goes to a terminal.
 pub fn wrap(text: &str, terminal: Option<Terminal>) -> String {
     terminal.map_or_else(|| text.to_string(), |terminal| fit(text, terminal.width))
@@ -183,5 +204,21 @@ mod tests {
         let text = "  To fix it:  kv defrag --cluster\n";
         assert_eq!(fit(text, 40), text);
         assert_eq!(fit(text, 20), "  To fix it:\n    kv defrag --cluster\n");
+    }
+
+    #[test]
+    fn only_the_own_colours_reach_the_terminal() {
+        use Colour::*;
+        let terminal = Some(Terminal {
+            width: 80,
+            colours: true,
+        });
+        for colour in [Error, Success, Warning, Leader, Faint, Bold] {
+            let painted = Terminal::paint(terminal, colour, "ä\tb\n");
+            assert_eq!(escape_controls(&painted), painted);
+        }
+
+        let escaped = escape_controls("\x1b[8m\r\u{9b}2J\x1b");
+        assert_eq!(escaped, r"\u001b[8m\u000d\u009b2J\u001b");
     }
 }

@@ -19,3 +19,4 @@ mod kv_extensions;
 mod local_cluster;
 mod process_one;
 mod readme;
+mod security;

@@ -171,13 +171,14 @@ impl Line {
 }
 
 /// Formats fields as ` name=value`, sorted by name.
-/// Quotes a string only if it is empty or contains a space, `"` or `=`.
+/// Quotes a string only if it is empty or contains a space, `"` or `=`. Replaces control characters, because clients
+/// choose some values.
 pub fn pairs(fields: &serde_json::Map<String, serde_json::Value>) -> String {
     let plain = |value: &serde_json::Value| match value {
         serde_json::Value::String(text) if !text.is_empty() && !text.contains([' ', '"', '=']) => {
-            text.clone()
+            text.replace(char::is_control, "?")
         }
-        other => other.to_string(),
+        other => other.to_string().replace(char::is_control, "?"),
     };
     let pairs = BTreeMap::from_iter(fields).into_iter();
     pairs
@@ -236,6 +237,11 @@ pub(crate) mod tests {
                 Format::Plain,
                 r#""took":"1s","path":"a b""#,
                 "warn: slow \"disk\" path=\"a b\" took=1s",
+            ),
+            (
+                Format::Plain,
+                r#""user":"\u001b[2J\u009b""#,
+                "warn: slow \"disk\" user=?[2J?",
             ),
         ];
         for (format, rest, want) in cases {

@@ -94,7 +94,8 @@ impl Top {
                 ..terminal
             });
             let text = summary(&cluster) + "\n" + &draw(&self.sheets(&cluster, changes), terminal);
-            kv_cmdline::write(overwrite(&text).as_bytes())?;
+            let text = terminal::escape_controls(&text);
+            kv_cmdline::write_unescaped(overwrite(&text).as_bytes())?;
         }
     }
 

@@ -1,0 +1,72 @@
+//! The programs reveal no secret in files or logs, ignore no security flag, and treat stored text as hostile.
+
+use crate::harness::shell::{Fixture, run, text};
+use crate::harness::{Server, TempDir};
+
+#[test]
+#[ignore = "full set: needs other programs"]
+fn keys_values_and_names_cannot_control_the_terminal() {
+    let dir = TempDir::new("controls");
+    let server = Server::start(dir.path(), &[]);
+    let settings = format!(
+        r#"export ETCDCTL_ENDPOINTS={} ETCDCTL_COMMAND_TIMEOUT=60s; x=$(printf 'hostile\033]0;\302\233')"#,
+        server.client_url()
+    );
+
+    for line in [
+        r#"kv put "$x" '["hostile\u009b"]'; kv get --prefix h --decode=auto"#,
+        "kv get --prefix h -w pretty-json",
+        "kv ls",
+        "kv du",
+        "kv log",
+        r#"kv role add "$x"; kv role list"#,
+        r#"kv role grant-permission "$x" read "$x"; kv role get "$x""#,
+        r#"kv user add --no-password "$x"; kv user list"#,
+    ] {
+        let shown = text(&run(&format!("{settings}; {line}"), true));
+        let has_controls = shown.contains("\x1b]") || shown.contains('\u{9b}');
+        assert!(
+            shown.contains("hostile") && !has_controls,
+            "{line}: {shown:?}"
+        );
+    }
+}
+
+#[test]
+fn security_flags_without_effect_are_reported() {
+    Fixture::new(1).check(&[
+        (
+            "kv proxy --listen-addr=invalid --trusted-ca-file=ca",
+            1,
+            "needs --cert-file",
+        ),
+        (
+            "kv proxy --listen-addr=invalid --metrics-addr=https://127.0.0.1:1",
+            1,
+            "needs --cert-file",
+        ),
+        (
+            "kv proxy --listen-addr=invalid --client-crl-file=crl",
+            1,
+            "no effect",
+        ),
+        (
+            "kv proxy --listen-addr=invalid --tls-min-version=TLS1.3",
+            1,
+            "no effect",
+        ),
+        (
+            "kv proxy gateway --listen-addr=invalid --trusted-ca-file=ca",
+            1,
+            "no effect",
+        ),
+        (
+            "kv server --auth-token=invalid --trusted-ca-file=ca",
+            1,
+            "no effect",
+        ),
+        ("kv server --auth-token=jwt,tll=1m", 1, "no effect"),
+        ("kv get a --insecure-transport=false", 0, "no effect"),
+        ("kv get a --password=a", 0, "no effect"),
+    ]);
+}
