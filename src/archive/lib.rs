@@ -44,6 +44,7 @@ use kv_cmdline::{Exit, Failure, Voice, driver, parse};
 use kv_ctl::{Context, Globals};
 use kv_runtime::signals::Signals;
 use kv_text::go;
+use rustix::fs::Mode;
 
 use self::bucket::Bucket;
 use self::catalog::Chain;
@@ -104,6 +105,8 @@ pub fn command() -> clap::Command {
 
 /// Runs the program; the first argument is its name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
+    // The library that stores the objects has no option for their mode, and their directory may be open to others.
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
     kv_cmdline::end(Voice::Own, run(&args))
 }
 

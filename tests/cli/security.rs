@@ -70,3 +70,23 @@ fn security_flags_without_effect_are_reported() {
         ("kv get a --password=a", 0, "no effect"),
     ]);
 }
+
+#[test]
+fn files_with_data_are_private_in_a_directory_that_existed() {
+    let mut cluster = Fixture::new(1);
+    let online = "set -e; umask 0; mkdir -p out/archive out/restored out/exported; kv put a b
+        kv snapshot save out/saved.db
+        kv archive run out/archive 2>log & until grep -qs passed log; do kill -0 $!; sleep 0.1; done; kill $!; wait";
+    cluster.check(&[(online, 0, "")]);
+    cluster.servers[0].stop();
+
+    let offline = "set -e; umask 0; kv archive restore out/archive out/archived.db
+        kv utl snapshot restore out/saved.db --data-dir=out/restored
+        kv utl salvage m0/data out/salvaged.db
+        kv utl export --data-dir=m0/data --to=out/exported";
+    cluster.check(&[(offline, 0, "")]);
+
+    let open_files =
+        "chmod 755 m0/data; find out m0/data -perm 700 -prune -o -type f ! -perm 600 -print";
+    assert_eq!(cluster.sh(open_files), (0, String::new()));
+}

@@ -3,6 +3,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io, thread};
 
@@ -58,7 +59,11 @@ pub struct Rotating {
 
 impl Rotating {
     pub(crate) fn open(path: &Path, rotation: Rotation) -> io::Result<Rotating> {
-        let file = OpenOptions::new().create(true).append(true).open(path)?;
+        let file = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(path)?;
         Ok(Rotating {
             path: path.to_path_buf(),
             rotation,
@@ -188,7 +193,13 @@ fn clean_up(path: &Path, rotation: Rotation, now: jiff::Timestamp) -> io::Result
 fn compress_file(path: &Path) -> io::Result<()> {
     let mut packed = path.as_os_str().to_os_string();
     packed.push(".gz");
-    let mut encoder = GzEncoder::new(File::create(&packed)?, Compression::default());
+    let file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&packed)?;
+    let mut encoder = GzEncoder::new(file, Compression::default());
     io::copy(&mut File::open(path)?, &mut encoder)?;
     encoder.finish()?.sync_all()?;
     fs::remove_file(path)
