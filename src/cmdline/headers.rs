@@ -27,6 +27,8 @@ pub fn show_headers<B>(request: &Request<B>) {
         (":authority", authority.into()),
     ];
     for (name, value) in headers.into_iter().chain(named) {
+        let is_secret = name.ends_with("token") || name.ends_with("authorization");
+        let value = if is_secret { "***" } else { &value };
         super::remark(format_args!(
             "http2: decoded hpack field header field {name:?} = {value:?}"
         ));

@@ -10,7 +10,7 @@ use kv_cmdline::parse::Line;
 use kv_cmdline::{Exit, Failure, OWN, Voice, definition};
 use kv_net::{Dialer, tls};
 use kv_runtime::telemetry::{Level, tool};
-use kv_text::{format_duration, go};
+use kv_text::{format_duration, go, secrets};
 
 /// Valid variables that have no corresponding flag.
 const OTHER_VARIABLES: &[&str] = &[
@@ -261,7 +261,7 @@ fn assignment(flag: &Arg, given: &GivenFlags) -> String {
         Kind::List => format!("[{value}]"),
         _ => value.into(),
     };
-    format!("{}={value}", variable_name(name))
+    secrets::assignment(&variable_name(name), &value)
 }
 
 /// Adds the values of environment variables to the typed flags. If both are set, `kv` uses the flag and `etcdctl` fails.
@@ -304,7 +304,7 @@ fn merge(
             && !OTHER_VARIABLES.contains(&name.as_str())
     });
     for (name, value) in unknown {
-        let fields = [(VARIABLE, format!("{name}={value}"))];
+        let fields = [(VARIABLE, secrets::assignment(name, value))];
         let message = "unrecognized environment variable";
         tool::log(Level::Warn, "flags/flag.go:94", message, &fields);
     }

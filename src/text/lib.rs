@@ -1,6 +1,7 @@
 //! Text forms that etcd prints and parses: durations in Go's notation, sizes in units of 1000.
 
 pub mod go;
+pub mod secrets;
 
 use std::time::Duration;
 

@@ -90,3 +90,20 @@ fn files_with_data_are_private_in_a_directory_that_existed() {
         "chmod 755 m0/data; find out m0/data -perm 700 -prune -o -type f ! -perm 600 -print";
     assert_eq!(cluster.sh(open_files), (0, String::new()));
 }
+
+#[test]
+fn passwords_reach_no_log() {
+    let cluster = Fixture::new(1);
+    for line in [
+        "ETCD_DISCOVERY_PASSWORD=hunter2 ETCD_ROOT_PASSWORD=hunter2 etcd --discovery-user me:hunter2 --auth-token=invalid",
+        "ETCDCTL_PASSWD=hunter2 kv get a --debug --user=me:hunter2",
+        "etcdctl get a --debug --user=me --password=hunter2",
+        "ETCDCTL_API=2 etcdctl --debug user add me:hunter2",
+    ] {
+        let (_, shown) = cluster.sh(line);
+        assert!(
+            shown.contains("***") && !shown.contains("hunter2"),
+            "{line}: {shown}"
+        );
+    }
+}

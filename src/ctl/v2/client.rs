@@ -222,6 +222,9 @@ impl Client {
             if self.debug {
                 let body = if ask.body.is_empty() {
                     String::new()
+                } else if ask.path.starts_with("/v2/auth/users") {
+                    // The body may have a password.
+                    " -d ***".into()
                 } else {
                     format!(" -d {:?}", ask.body)
                 };

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kv_base::Reason;
-use kv_text::go;
+use kv_text::{go, secrets};
 
 use super::former::FORMER;
 use super::{FLAGS, Flag, FlagValues, FoundFlag};
@@ -67,12 +67,12 @@ pub(crate) fn read_environment(
             FoundFlag::Former(former)
                 if former.flag().is_some_and(|flag| (flag.is_explicit)(typed)) =>
             {
-                notes.push(Note::Unknown(format!("{name}={value}")));
+                notes.push(Note::Unknown(secrets::assignment(&name, value)));
             }
             _ => {
                 let taken = typed.take(flag, value);
                 taken.map_err(|reason| invalid(&name, value, reason))?;
-                let value = value.clone();
+                let value = secrets::redact(&name, value);
                 notes.push(Note::Used { name, value });
             }
         }
@@ -82,7 +82,7 @@ pub(crate) fn read_environment(
         environment
             .iter()
             .filter(|(key, _)| key.starts_with("ETCD_") && !known.contains(key))
-            .map(|(key, value)| Note::Unknown(format!("{key}={value}"))),
+            .map(|(key, value)| Note::Unknown(secrets::assignment(key, value))),
     );
     Ok(notes)
 }

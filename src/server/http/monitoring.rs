@@ -89,7 +89,7 @@ impl Http {
             "leadtransferee": "0",
         });
         raft.sort_all_objects();
-        let arguments = without_secrets(std::env::args());
+        let arguments = kv_text::secrets::redact_arguments(std::env::args());
         let limit = resource_usage::file_limit();
         resource_usage::measure_usage();
         let memory = json!({
@@ -103,32 +103,6 @@ impl Http {
         let kind = HeaderValue::from_static("application/json; charset=utf-8");
         answer(StatusCode::OK, kind, text)
     }
-}
-
-/// Flags whose values are secret.
-const SECRETS: [&str; 2] = ["discovery-password", "discovery-user"];
-
-/// The command line, with `***` in place of secret values.
-fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
-    let mut is_secret = false;
-    let shown = words.map(|word| {
-        if std::mem::take(&mut is_secret) {
-            return "***".to_string();
-        }
-        let flag = word.trim_start_matches('-');
-        let (name, value) = flag
-            .split_once('=')
-            .map_or((flag, None), |(name, value)| (name, Some(value)));
-        if flag.len() == word.len() || !SECRETS.contains(&name) {
-            return word;
-        }
-        is_secret = value.is_none();
-        match value {
-            Some(_) => format!("--{name}=***"),
-            None => word,
-        }
-    });
-    shown.collect()
 }
 
 /// Updates the gauges that are computed only for a scrape.
@@ -168,31 +142,4 @@ fn gzip(text: &[u8]) -> Vec<u8> {
         .write_all(text)
         .and_then(|()| encoder.finish())
         .expect("writing to a Vec cannot fail")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn secret_flag_values_are_hidden() {
-        let words = [
-            "kv",
-            "-name=a",
-            "--discovery-password=x",
-            "--discovery-user",
-            "u",
-            "b",
-        ];
-        let shown = without_secrets(words.into_iter().map(String::from));
-        let expected = [
-            "kv",
-            "-name=a",
-            "--discovery-password=***",
-            "--discovery-user",
-            "***",
-            "b",
-        ];
-        assert_eq!(shown, expected);
-    }
 }

@@ -47,7 +47,7 @@ fn early(reason: Reason) -> ConfigError {
 }
 
 pub(crate) fn log_command_line() {
-    let words: Vec<String> = std::env::args().collect();
+    let words = kv_text::secrets::redact_arguments(std::env::args());
     info!(args = ?raw(words), "Running: ");
 }
 
