@@ -140,6 +140,11 @@ impl<'a> Replayer<'a> {
         saved.await
     }
 
+    pub(super) async fn is_auth_enabled(&self) -> bool {
+        self.with(|state| state.replay.machine().auth.is_enabled())
+            .await
+    }
+
     /// Fails unless both have the same keys, with the same values, revisions, versions and leases.
     pub(super) async fn compare(&self, other: &Replayer<'_>) -> Result<()> {
         let (theirs, ids) = (

@@ -57,7 +57,16 @@ impl Restore {
             keys,
             is_for_etcd,
             bump,
+            base_without_auth,
         } = restore(&self.location.open()?, &request, &self.file).await?;
+
+        // The archive does not show whether authentication was enabled after the base, so always warn.
+        if let Some(base) = base_without_auth {
+            kv_cmdline::remark(format_args!(
+                "Warning: AUTHENTICATION IS OFF in the snapshot, as it was at {base}.\n\
+                 If it was enabled later, add the users and enable it again before clients can connect."
+            ));
+        }
 
         let json = json!({
             "path": self.file.to_string_lossy(),
@@ -91,6 +100,8 @@ pub(super) struct Restored {
     pub(super) is_for_etcd: bool,
     /// The value for `--bump-revision`.
     pub(super) bump: i64,
+    /// The moment from which the users come, if authentication was off then.
+    pub(super) base_without_auth: Option<Moment>,
 }
 
 /// Writes the snapshot `file`.
@@ -119,11 +130,13 @@ pub(super) async fn restore(
     Scratch::publish(&temporary, file)?;
     let highest = catalog.chains.iter().map(|chain| chain.newest).max();
     let bump = unused_revision(highest.unwrap_or(0), now_ms()) - moment.revision;
+    let has_auth = replayer.is_auth_enabled().await;
     Ok(Restored {
         moment,
         keys,
         is_for_etcd,
         bump,
+        base_without_auth: (!has_auth).then_some(chain.manifest.base),
     })
 }
 

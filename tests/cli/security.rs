@@ -107,3 +107,27 @@ fn passwords_reach_no_log() {
         );
     }
 }
+
+#[test]
+fn restore_warns_if_it_lacks_the_authentication_of_the_cluster() {
+    let cluster = Fixture::with_flags(1, &["--bcrypt-cost=4"]);
+    let archive = |dir: &str| {
+        let line = format!(
+            "kv archive run {dir} --user=root:pw 2>{dir}.log &
+             until grep -qs passed {dir}.log; do kill -0 $! || exit; sleep 0.1; done; kill $!; wait"
+        );
+        cluster.check(&[(&line, 0, "")]);
+    };
+    archive("before");
+    cluster.check(&[("kv user add root:pw && kv auth enable", 0, "")]);
+    archive("after");
+
+    for (dir, warns) in [("before", true), ("after", false)] {
+        let (code, shown) = cluster.sh(&format!("kv archive restore {dir} {dir}.db"));
+        assert_eq!(
+            (code, shown.contains("AUTHENTICATION IS OFF")),
+            (0, warns),
+            "{shown}"
+        );
+    }
+}
