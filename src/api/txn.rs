@@ -4,6 +4,8 @@
 //! send could then exceed the limit once it is wrapped in a log entry. This code counts only nested transactions,
 //! from the outermost one. So a transaction that decodes once also decodes inside any other message.
 
+use std::ops::RangeInclusive;
+
 use bytes::{Buf, BufMut};
 use prost::encoding::{
     DecodeContext, WireType, check_wire_type, decode_key, merge_loop, message, skip_field,
@@ -17,8 +19,8 @@ use super::etcdserverpb::{Compare, RequestOp, ResponseHeader, ResponseOp};
 /// Maximum nesting depth of transactions, not counting the outermost one. It matches what etcd accepts by default.
 pub const MAX_DEPTH: usize = 128;
 
-/// The text of the decode error for transactions that are nested deeper than [`MAX_DEPTH`].
-pub const TOO_DEEP: &str = "too many transactions within each other";
+/// The text of the decode error for transactions that have too many operations, or are nested deeper than [`MAX_DEPTH`].
+pub const TOO_MANY: &str = "too many operations or nested transactions";
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TxnRequest {
@@ -161,7 +163,7 @@ impl Nesting for TxnRequest {
     ) -> Result<(), DecodeError> {
         let ctx = DecodeContext::default();
         match tag {
-            1 => message::merge_repeated(wire_type, &mut self.compare, buf, ctx),
+            1 => message::merge_repeated(wire_type, start_small(&mut self.compare), buf, ctx),
             _ => skip_field(wire_type, tag, buf, ctx),
         }
     }
@@ -224,20 +226,83 @@ fn merge<T: Nesting>(
         }
         check_wire_type(WireType::LengthDelimited, wire_type)?;
         if depth == MAX_DEPTH {
-            return Err(too_deep());
+            return Err(too_many());
         }
         merge_loop(T::inner(operation), buf, ctx, |txn, buf, _| {
             let (tag, wire_type) = decode_key(buf)?;
             merge(txn, depth + 1, tag, wire_type, buf)
         })
     })?;
-    operations.push(read);
+    start_small(operations).push(read);
     Ok(())
 }
 
+/// Predicts [`TxnRequest::allocated_bytes`] for an encoded request, and allocates nothing. Fails if the request is
+/// malformed, or if one of its lists is longer than `max_ops`.
+pub fn decoded_bytes(message: &[u8], max_ops: usize) -> Result<usize, DecodeError> {
+    measure(message, max_ops, 0)
+}
+
+fn measure(mut txn: &[u8], max_ops: usize, depth: usize) -> Result<usize, DecodeError> {
+    if depth > MAX_DEPTH {
+        return Err(too_many());
+    }
+
+    let mut lengths = [0; 3];
+    let mut nested_bytes = 0;
+    while let Some((tag, mut item)) = next_message(&mut txn, 1..=3)? {
+        let length = &mut lengths[tag as usize - 1];
+        *length += 1;
+        if *length > max_ops {
+            return Err(too_many());
+        }
+
+        let is_operation = tag != 1;
+        while is_operation && let Some((_, inner)) = next_message(&mut item, INNER..=INNER)? {
+            nested_bytes += measure(inner, max_ops, depth + 1)?;
+        }
+    }
+
+    let [compare, success, failure] = lengths.map(|length: usize| match length {
+        0 | 1 => length,
+        _ => length.next_power_of_two().max(4),
+    });
+    Ok(
+        compare * size_of::<Compare>()
+            + (success + failure) * size_of::<RequestOp>()
+            + nested_bytes,
+    )
+}
+
+/// Advances past the next length-delimited field that has one of the `tags`. Returns its tag and its content.
+fn next_message<'a>(
+    rest: &mut &'a [u8],
+    tags: RangeInclusive<u32>,
+) -> Result<Option<(u32, &'a [u8])>, DecodeError> {
+    while !rest.is_empty() {
+        let (tag, wire_type) = decode_key(rest)?;
+        let mut field = *rest;
+        skip_field(wire_type, tag, rest, DecodeContext::default())?;
+
+        if wire_type == WireType::LengthDelimited && tags.contains(&tag) {
+            let length = encoding::decode_varint(&mut field)?;
+            return Ok(Some((tag, &field[..length as usize])));
+        }
+    }
+    Ok(None)
+}
+
+/// Makes a list allocate one item at first. Most lists have no more, and `push` would allocate four.
+fn start_small<T>(list: &mut Vec<T>) -> &mut Vec<T> {
+    if list.is_empty() {
+        list.reserve_exact(1);
+    }
+    list
+}
+
 #[expect(deprecated, reason = "there is no other way to make one")]
-fn too_deep() -> DecodeError {
-    DecodeError::new(TOO_DEEP)
+fn too_many() -> DecodeError {
+    DecodeError::new(TOO_MANY)
 }
 
 #[cfg(test)]
@@ -313,7 +378,7 @@ mod tests {
         for depth in [MAX_DEPTH + 1, 2000] {
             let bytes = request(depth).encode_to_vec();
             let error = TxnRequest::decode(&bytes[..]).expect_err("too deep");
-            assert!(error.to_string().contains(TOO_DEEP), "{error}");
+            assert!(error.to_string().contains(TOO_MANY), "{error}");
         }
     }
 
@@ -385,5 +450,20 @@ mod tests {
         assert_eq!(read(&[&range, &success, &failure]), both);
         let last = read(&[&success, &range]);
         assert!(matches!(last, Some(Request::RequestRange(_))), "{last:?}");
+    }
+
+    #[test]
+    fn memory_is_known_before_decoding() {
+        for depth in [0, 1, 5, MAX_DEPTH] {
+            let mut txn = request(depth);
+            txn.compare = vec![Compare::default(); 9];
+            let unknown_group = [0x7b, 0x7c];
+            let bytes = [&unknown_group[..], &txn.encode_to_vec()].concat();
+
+            let decoded = TxnRequest::decode(&bytes[..]).expect("a transaction");
+            assert_eq!(decoded_bytes(&bytes, 9), Ok(decoded.allocated_bytes()));
+            assert_eq!(decoded_bytes(&bytes, 8), Err(too_many()));
+            assert!(decoded_bytes(&bytes[..bytes.len() - 1], 9).is_err());
+        }
     }
 }

@@ -139,6 +139,7 @@ impl Front {
         {
             let encoding = Encoding::of(&head.headers)?;
             let message = unpack_any(frame, encoding, MAX_REQUEST_BYTES, remote).await?;
+            message::charge_lists(method, &message, usize::MAX, &mut call)?;
             let client = Caller::of(&head.headers).client(client);
             let client = client.with_meter(body::meter(method, &account));
             let response = namespaced::answer(&client, method, &message).await?;

@@ -8,4 +8,5 @@ mod large_state;
 mod limits;
 mod lone_client;
 mod memory;
+mod one_request;
 mod soak;

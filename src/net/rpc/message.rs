@@ -16,12 +16,14 @@ use http_body_util::BodyExt;
 use hyper::body::Body;
 use kv_api::encoded::{Encoded, LONGEST_BYTES, too_long};
 use kv_api::error::{ApiError, Detailed, Unlisted};
+use kv_api::json::wire;
 use kv_api::txn;
-use kv_overload::{Charge, Kind, call_bytes, convert};
+use kv_overload::{Charge, Kind, SMALL_BYTES, call_bytes, convert};
 use kv_runtime::task::{Boxed, boxed};
 use prost::{DecodeError, Message};
 use tonic::{Code, Status};
 
+use super::Method;
 use super::head::ENCODING;
 use crate::Remote;
 
@@ -296,10 +298,38 @@ pub fn decode<M: Message + Default>(message: impl Buf) -> Result<M, Status> {
     M::decode(message).map_err(refusal)
 }
 
+/// Adds the memory that the lists of a request will take to its `charge`. Call this before [`decode`]: an item of two
+/// bytes can become a hundred. Also fails if a transaction has a list longer than `max_ops`.
+pub fn charge_lists(
+    method: Method,
+    mut message: &[u8],
+    max_ops: usize,
+    charge: &mut Charge,
+) -> Result<(), Status> {
+    /// The size of a URL or a change without its text, in a list that has just doubled.
+    const ITEM_BYTES: usize = 64;
+
+    if message.len() < SMALL_BYTES {
+        return Ok(());
+    }
+
+    let bytes = match method {
+        Method::Txn => txn::decoded_bytes(message, max_ops).map_err(refusal)?,
+        Method::MemberAdd | Method::MemberUpdate | Method::Origins => {
+            let counted = std::iter::from_fn(|| wire::take(&mut message)).count();
+            // The count stops at a group, which prost skips.
+            let uncounted = message.len() / 2;
+            (counted + uncounted) * ITEM_BYTES
+        }
+        _ => return Ok(()),
+    };
+    Ok(charge.resize(charge.bytes() + bytes)?)
+}
+
 /// Converts prost's error to the less detailed one of Go's protobuf. prost exposes the cause only as text.
 fn refusal(error: DecodeError) -> Status {
     let error = error.to_string();
-    if error.contains(txn::TOO_DEEP) {
+    if error.contains(txn::TOO_MANY) {
         return ApiError::TooManyOps.into();
     }
     let reason = if error.contains("UTF-8") {

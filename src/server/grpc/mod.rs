@@ -273,6 +273,8 @@ async fn authorize(
 ) -> Result<()> {
     let authorized = call.authorize(method).await;
     call.enter(method, message, charge)?;
+    message::charge_lists(method, message, call.member.config.max_txn_ops, charge)?;
+
     let Err(refusal) = authorized else {
         return Ok(());
     };
