@@ -6,7 +6,7 @@ use kv_net::rpc::Method;
 use prost::Message;
 
 use crate::harness::container::Container;
-use crate::harness::rpc;
+use crate::harness::{http, rpc};
 
 fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
     let operation = |request| RequestOp {
@@ -46,4 +46,30 @@ async fn long_lists_are_rejected_before_they_are_decoded() {
         assert!(status.message().contains(error), "{method:?}: {status}");
     }
     member.assert_fits();
+}
+
+#[tokio::test]
+async fn client_versions_add_few_and_short_metrics() {
+    let member = Container::start("versions", 512, &[]);
+    let mut kv = member.kv();
+
+    let short = (0..100).map(|minor| format!("3.{minor}"));
+    for version in ["3".repeat(1000)].into_iter().chain(short) {
+        let mut request = tonic::Request::new(rpc::range("k", ""));
+        request
+            .metadata_mut()
+            .insert("client-api-version", version.parse().expect("a header"));
+        kv.range(request).await.expect("a read");
+    }
+
+    let page = http::get(&member.server, "/metrics");
+    let series = Vec::from_iter(
+        page.lines()
+            .filter(|line| line.contains("client_api_version=")),
+    );
+    assert!(
+        series.len() < 40 && series.iter().all(|line| line.len() < 200),
+        "{series:?}"
+    );
+    assert!(page.contains(r#"client_api_version="3.7""#));
 }

@@ -140,9 +140,22 @@ pub(crate) fn note_version(headers: &HeaderMap, unary: bool) -> Result<(), ApiEr
     let version = version.map_err(|_| ApiError::InvalidClientAPIVersion)?;
     let kind = if unary { "unary" } else { "stream" };
     metrics::CLIENT_REQUESTS
-        .with_label_values(&[kind, version])
+        .with_label_values(&[kind, version_label(version)])
         .inc();
     Ok(())
+}
+
+/// Returns the label for a client's version. A series is never removed, so only the first few short versions get one.
+fn version_label(version: &str) -> &str {
+    const MAX_VERSION_BYTES: usize = 32;
+    static KNOWN: [OnceLock<String>; 32] = [const { OnceLock::new() }; 32];
+
+    let claims = |slot: &OnceLock<String>| slot.get_or_init(|| version.into()) == version;
+    if version.len() <= MAX_VERSION_BYTES && KNOWN.iter().any(claims) {
+        version
+    } else {
+        "others"
+    }
 }
 
 /// The fields of etcd's log line "request stats".

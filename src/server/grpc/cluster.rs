@@ -96,9 +96,13 @@ pub(crate) async fn promote(
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse> {
     let members = change(call, Change::Promote(request), 0).await;
-    let failures = &metrics::LEARNER_PROMOTE_FAILURES;
-    let members =
-        members.inspect_err(|status| failures.with_label_values(&[status.message()]).inc())?;
+    let members = members.inspect_err(|status| {
+        // Only etcd's fixed texts are labels. Any other text may have an ID that the client has chosen.
+        let reason = ApiError::from_status(status).map_or("others", |_| status.message());
+        metrics::LEARNER_PROMOTE_FAILURES
+            .with_label_values(&[reason])
+            .inc();
+    })?;
     metrics::LEARNER_PROMOTE_SUCCESSES.inc();
     let header = Some(call.member.header_at(0));
     Ok(MemberPromoteResponse { header, members })
