@@ -17,6 +17,10 @@ use crate::{Store, capacity};
 /// Comparing a key of a range takes about as long as copying this many bytes.
 const COMPARED_KEY_BYTES: usize = 64;
 
+/// The most keys that the range comparisons of a logged transaction may cover. Each member compares them in one step,
+/// and again after a crash. etcd compared under half a million in a second of CPU time, so this allows for faster machines.
+const MAX_COMPARED_KEYS: u64 = 4_000_000;
+
 fn deletes_range(command: &Command) -> bool {
     let is_range = |request: &DeleteRangeRequest| !request.range_end.is_empty();
     match command::class(command) {
@@ -95,13 +99,19 @@ impl Store {
     }
 
     /// Estimates the stored data that applying a command handles, in bytes, apart from deleted keys and kept values.
-    fn visited_bytes(&self, command: &Command) -> usize {
+    /// Fails if a transaction compares too many keys.
+    fn visited_bytes(&self, command: &Command) -> Result<usize, Error> {
         match command::class(command) {
-            Class::V2(request) => self.node.machine().v2.copied_bytes(request),
+            Class::V2(request) => Ok(self.node.machine().v2.copied_bytes(request)),
             Class::Txn(request) => {
-                self.node.machine().store.compared_keys(request) as usize * COMPARED_KEY_BYTES
+                let keys = self.node.machine().store.compared_keys(request);
+                let limit = MAX_COMPARED_KEYS;
+                if keys > limit {
+                    return Err(Detailed::TooManyComparedKeys { keys, limit }.into());
+                }
+                Ok(keys as usize * COMPARED_KEY_BYTES)
             }
-            Class::Put(_) | Class::Delete(_) | Class::Revoke(_) | Class::Other => 0,
+            Class::Put(_) | Class::Delete(_) | Class::Revoke(_) | Class::Other => Ok(0),
         }
     }
 
@@ -137,7 +147,7 @@ impl Store {
         self.shared.growth.admit(node, &command, &caller)?;
         let proposal = node.build_proposal(command, caller, &mut memory)?;
         let command = command::of(&proposal).expect("it was built from a command");
-        let mut stored = self.visited_bytes(command);
+        let mut stored = self.visited_bytes(command)?;
         if !command::stored(command).is_empty() {
             stored += Box::pin(self.admit_values(command, client)).await?;
         }

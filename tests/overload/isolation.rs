@@ -97,11 +97,11 @@ async fn large_deletion_causes_no_election() {
     }
 }
 
-/// Each member compares two million values in one step. `SCALE=15` makes that 30 million.
+/// Each member compares two million values in one step. `SCALE=2` reaches the limit of four million.
 #[tokio::test]
 #[ignore = "full set: slow"]
 async fn very_expensive_transaction_causes_no_election() {
-    let keys = scaled(20_000);
+    let keys = scaled(20_000).min(40_000);
     let dir = TempDir::new("expensive");
     let servers = Server::start_cluster(dir.path(), 3, &[&format!("--max-txn-ops={BATCH}")]);
     fill(&servers[0], keys).await;

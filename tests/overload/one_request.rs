@@ -73,3 +73,38 @@ async fn client_versions_add_few_and_short_metrics() {
     );
     assert!(page.contains(r#"client_api_version="3.7""#));
 }
+
+#[tokio::test]
+async fn transaction_that_compares_too_many_keys_does_not_enter_the_log() {
+    let member = Container::start("compared-keys", 512, &["--max-txn-ops=2000"]);
+    let mut kv = member.kv();
+    let put = |number| Request::RequestPut(rpc::put(&format!("k{number}"), 0, false));
+    kv.txn(txn((0..2000).map(put))).await.expect("the keys");
+
+    let all_keys = Compare {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..Compare::default()
+    };
+    let comparing = TxnRequest {
+        compare: vec![all_keys; 100],
+        ..TxnRequest::default()
+    };
+    kv.txn(nest(comparing.clone(), 20, 1))
+        .await
+        .expect("four million keys");
+
+    let over_limit = TxnRequest {
+        failure: txn([put(2000)]).success,
+        ..comparing.clone()
+    };
+    let request = txn([nest(comparing, 20, 1), over_limit].map(Request::RequestTxn));
+    let status = kv.txn(request).await.expect_err("too many keys");
+    assert!(
+        status.message().contains("compares 4200000 keys"),
+        "{status}"
+    );
+
+    let found = kv.range(rpc::range("k2000", "")).await.expect("a read");
+    assert_eq!(found.get_ref().count, 0);
+}

@@ -114,9 +114,9 @@ def compare_few(cluster):
 
 
 def expensive_txn(cluster):
-    """one transaction that compares the values of 300,000 keys 128 times, and then puts a key"""
+    """one transaction that compares the values of 300,000 keys 13 times, and then puts a key"""
     fill(cluster.leader(), 300_000)
-    txn = field(1, values_differ(300_000)) * 128 + field(2, field(2, wire.put(b"/done", b"v")))
+    txn = field(1, values_differ(300_000)) * 13 + field(2, field(2, wire.put(b"/done", b"v")))
 
     def load(leader):
         once(leader, wire.KV + "Txn", txn)

@@ -229,6 +229,7 @@ refusals_with_values! {
     ForwardedBodyFailed { reason: String } Unavailable "{reason}",
     NotEnoughMemory { needed: usize, free: usize } ResourceExhausted "etcdserver: the response needs {needed} bytes of memory, but {free} are free; read the keys in pages, or raise --memory-limit",
     KeptValuesTooLarge { needed: usize, free: usize } ResourceExhausted "etcdserver: the values that the transaction keeps need {needed} bytes of memory, but {free} are free; use smaller transactions, or raise --memory-limit",
+    TooManyComparedKeys { keys: u64, limit: u64 } InvalidArgument "etcdserver: the transaction compares {keys} keys, but the limit is {limit}; compare fewer or smaller ranges",
     HashFailed { reason: String } Unknown "{reason}",
     LockCallFailed { reason: String } Unknown "{reason}",
     Bug { reason: String } Internal "{reason}",
