@@ -430,3 +430,15 @@ async fn lease_renewals_on_one_stream_are_pipelined() {
     assert!(answered.iter().copied().eq(ids), "{answered:?}");
     assert!(took < DELAY * RENEWALS, "one after the other: {took:?}");
 }
+
+/// Bitnami's start script waits for this line without a time limit.
+#[tokio::test]
+async fn restarted_member_logs_its_peer_connection_like_etcd() {
+    let dir = TempDir::new("peer-log-line");
+    let mut servers = Server::start_cluster(dir.path(), 2, &[]);
+    servers[0].kill();
+    servers[0].spawn();
+    servers[0]
+        .logged("established TCP streaming connection with remote peer")
+        .await;
+}

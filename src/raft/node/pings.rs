@@ -213,6 +213,11 @@ impl Node {
         let now = self.clock().uptime();
         if self.peers().answered(id, pong, now) {
             info!("peer-id" = peer, "peer became active");
+            // Bitnami's start script waits for this line of etcd.
+            info!(
+                "remote-peer-id" = peer,
+                "established TCP streaming connection with remote peer"
+            );
             // The member is reachable again, so end openraft's retry backoff for it.
             let raft = self.raft().clone();
             self.tasks().spawn_consensus("reset backoff", async move {
