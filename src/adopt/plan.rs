@@ -12,6 +12,8 @@ use kv_client::Config;
 use kv_cmdline::Failure;
 use kv_ctl::Context;
 use kv_doctor::Cluster;
+use kv_net::tls::{self, Summary};
+use kv_net::{Dialer, Url};
 use kv_server::flags;
 use kv_server::flags::{Refusal, Request};
 use kv_text::{human_size, quote_for_shell as quote};
@@ -23,7 +25,7 @@ const RELEASES: [&str; 4] = ["3.4.", "3.5.", "3.6.", "3.7."];
 /// Stands for the data directory of a member whose command line does not name it.
 const NO_DIR: &str = "DATA_DIR_OF_ETCD";
 
-/// Timeout for fetching the command line of a member.
+/// Timeout for fetching the command line or a certificate of a member.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Check that a running etcd cluster can move to kv
@@ -43,6 +45,28 @@ struct Member {
     status: Option<(String, u64)>,
     /// The arguments after the program name, if the member publishes them.
     args: Option<Vec<String>>,
+    /// The peer URLs that have TLS.
+    certificates: Vec<(Url, Certificate)>,
+}
+
+/// The result of fetching a peer certificate.
+#[derive(Debug)]
+enum Certificate {
+    Fetched(Summary),
+    Rejected(String),
+    Unreachable,
+}
+
+impl Certificate {
+    async fn fetch(dialer: &Dialer, url: &Url) -> Certificate {
+        match tokio::time::timeout(TIMEOUT, dialer.inspect(&url.target())).await {
+            Ok(Ok(summary)) => Certificate::Fetched(summary),
+            Ok(Err(error)) => {
+                tls::rejection(&error).map_or(Certificate::Unreachable, Certificate::Rejected)
+            }
+            Err(_) => Certificate::Unreachable,
+        }
+    }
 }
 
 impl Plan {
@@ -79,14 +103,9 @@ impl Plan {
                     .problem()
                     .map(|problem| format!("{}: {problem}", quote(&member.name))),
             );
+            problems.extend(member.certificate_problems(members.len() > 1));
         }
-        for (what, reason) in cluster
-            .find_unsupported_certificates(&settings.config)
-            .await
-        {
-            problems
-                .push(format!("kv would reject {what}: {reason}.").replace(char::is_control, "?"));
-        }
+        problems.extend(own_certificate_problem(&settings.config));
         if cluster.leader().is_none() {
             problems.push("The cluster has no leader; run `kv doctor`.".into());
         }
@@ -103,7 +122,8 @@ impl Plan {
         if problems.is_empty() {
             text += &next_steps(&members);
         } else {
-            text += &format!("\nFix this first:\n  {}", problems.join("\n  "));
+            text += &format!("\nFix this first:\n  {}\n", problems.join("\n  "));
+            text += &not_checked(&members);
         }
         print(text.trim_end(), &problems, context)?;
         Failure::reported_if(!problems.is_empty())
@@ -121,15 +141,38 @@ fn next_steps(members: &[Member]) -> String {
         "\nNo problem was found. Check the data of each member on its machine:\n".to_string();
     for member in members {
         text += &format!("  {}:  {}\n", quote(&member.name), member.check_command());
-        if member.args.is_none() {
-            text += "    It does not publish its flags, so they were not checked.\n";
-        }
     }
     let lacks_dir = |member: &Member| member.flags().data_dir.is_empty();
     if members.iter().any(lacks_dir) {
         text += &format!("Replace {NO_DIR} with the member's data directory.\n");
     }
-    text + "Then follow docs/guides/cluster-from-etcd.md.\n"
+    text + "Then follow docs/guides/cluster-from-etcd.md.\n" + &not_checked(members) + "\n"
+}
+
+/// Returns the last line of the plan.
+fn not_checked(members: &[Member]) -> String {
+    let mut parts = Vec::new();
+    for member in members {
+        if member.known_flags().is_none() {
+            parts.push(format!("the flags of {}", quote(&member.name)));
+        }
+        for (url, certificate) in &member.certificates {
+            if matches!(certificate, Certificate::Unreachable) {
+                parts.push(format!("the certificate at {}", quote(&url.to_string())));
+            }
+        }
+    }
+
+    parts.push("environment variables, configuration files, CA and key files, and the certificates of other clients".into());
+    format!("Not checked: {}.", parts.join(", "))
+}
+
+fn own_certificate_problem(config: &Config) -> Option<String> {
+    let (path, _) = config.dialer.certificate()?;
+    let reason = Summary::read(&path).ok()?.objection?.text;
+    Some(format!(
+        "kv would reject the client certificate {path}: {reason}."
+    ))
 }
 
 impl Member {
@@ -156,7 +199,13 @@ impl Member {
             Ok(Request::Run(values)) if values.explicit.enable_v2 && values.enable_v2 => Some(
                 "the keys of the v2 API are not imported; restart etcd without --enable-v2.".into(),
             ),
-            Ok(_) => None,
+            Ok(_) => {
+                let reason = kv_server::Config::check_remote(&*self.known_flags()?).err()?;
+                Some(
+                    format!("kv would not start with its flags: {reason}.")
+                        .replace(char::is_control, "?"),
+                )
+            }
             Err(Refusal::Syntax(reason) | Refusal::Stray(reason)) => {
                 let reason = reason.text.lines().next().unwrap_or_default();
                 Some(format!(
@@ -167,12 +216,59 @@ impl Member {
         }
     }
 
+    /// Returns a problem for each peer URL at which kv would reject the certificate. Its names and dates matter only if
+    /// the member `has_peers`.
+    fn certificate_problems(&self, has_peers: bool) -> Vec<String> {
+        let problem = |(url, certificate): &(Url, Certificate)| {
+            let reason = match certificate {
+                Certificate::Unreachable => return None,
+                Certificate::Rejected(reason) => reason.clone(),
+                Certificate::Fetched(summary) => match &summary.objection {
+                    Some(objection) => objection.text.clone(),
+                    None if has_peers => self.check_as_peer(url, summary).err()?,
+                    None => return None,
+                },
+            };
+            let text = format!(
+                "kv would reject the peer certificate of {} at {url}: {reason}.",
+                self.name
+            );
+            Some(text.replace(char::is_control, "?"))
+        };
+        self.certificates.iter().filter_map(problem).collect()
+    }
+
+    /// Checks the names and the dates of a certificate, as the other members will.
+    fn check_as_peer(&self, url: &Url, certificate: &Summary) -> Result<(), String> {
+        // Members with `--peer-auto-tls` verify nothing. A variable can set that flag, so go by its certificate.
+        if certificate.is_self_signed && certificate.issuer.starts_with("O=etcd") {
+            return Ok(());
+        }
+        if !certificate.is_valid_now() {
+            return Err(format!("it has expired or is not yet valid: {certificate}"));
+        }
+
+        let flags = self.flags();
+        let expects_domain =
+            !flags.discovery_srv.is_empty() && flags.peer_trusted_ca_file.is_empty();
+        certificate.check_host(if expects_domain {
+            &flags.discovery_srv
+        } else {
+            url.host()
+        })
+    }
+
+    /// Returns the member's flags, unless it does not publish them or uses a configuration file.
+    fn known_flags(&self) -> Option<Box<flags::FlagValues>> {
+        match flags::parse(self.args.as_deref()?) {
+            Ok(Request::Run(values)) if values.config_file.is_empty() => Some(values),
+            _ => None,
+        }
+    }
+
     /// Returns the member's flags, or the defaults if they are unknown.
     fn flags(&self) -> Box<flags::FlagValues> {
-        match self.args.as_deref().map(flags::parse) {
-            Some(Ok(Request::Run(values))) if values.config_file.is_empty() => values,
-            _ => Box::default(),
-        }
+        self.known_flags().unwrap_or_default()
     }
 
     /// Returns the command that checks the member's data.
@@ -203,6 +299,12 @@ async fn members(cluster: &Cluster, config: &Config) -> Vec<Member> {
                 .await;
             found.args = page.ok().and_then(|page| arguments(&page.text()));
         }
+
+        let urls = member.peer_urls.iter().flat_map(|url| Url::parse(url));
+        for url in urls.filter(Url::is_secure) {
+            let certificate = Certificate::fetch(&config.dialer, &url).await;
+            found.certificates.push((url, certificate));
+        }
         found
     });
     let mut members = join_all(inspected).await;
@@ -227,6 +329,7 @@ mod tests {
             peer_url: "https://10.0.0.1:2380".into(),
             status: Some((version.into(), 0)),
             args: Some(args.iter().map(|arg| arg.to_string()).collect()),
+            certificates: Vec::new(),
         }
     }
 
@@ -245,6 +348,10 @@ mod tests {
                 "--force-new-cluster",
                 Some("remove --force-new-cluster"),
             ),
+            ("3.6.4", "--cipher-suites=TLS_AES_128_GCM_SHA256", None),
+            ("3.6.4", "--cipher-suites=x", Some("would not start")),
+            ("3.6.4", "--election-timeout=1", Some("would not start")),
+            ("3.6.4", "--listen-client-urls=http://10.0.0.1:2379", None),
             ("3.4.13", "--enable-v2=true", Some("without --enable-v2")),
         ];
         for (version, flag, expected) in cases {
@@ -262,10 +369,10 @@ mod tests {
     #[test]
     fn unknown_flags_and_directories_are_explained() {
         let text = next_steps(&[Member::default()]);
-        assert!(text.contains("they were not checked"), "{text}");
+        assert!(text.contains("Not checked: the flags of"), "{text}");
         assert!(text.contains("Replace DATA_DIR_OF_ETCD"), "{text}");
         let text = next_steps(&[member("3.5.21", &["--data-dir", "/d", "--wal-dir=/w"])]);
-        assert!(text.ends_with("  a:  kv adopt check /d --wal-dir=/w\nThen follow docs/guides/cluster-from-etcd.md.\n"), "{text}");
+        assert!(text.contains("  a:  kv adopt check /d --wal-dir=/w\nThen follow docs/guides/cluster-from-etcd.md.\nNot checked: environment"), "{text}");
     }
 
     #[test]

@@ -511,7 +511,7 @@ impl Cluster {
 
     /// Returns the peer certificates that kv rejects, and the user's certificate if kv rejects it. Of kv's members,
     /// only those that are cut off are checked.
-    pub async fn find_unsupported_certificates(&self, config: &Config) -> Vec<(String, String)> {
+    async fn find_unsupported_certificates(&self, config: &Config) -> Vec<(String, String)> {
         let members = self.members.iter();
         let members = members.filter(|member| !self.runs_kv() || self.is_cut_off(member));
         let peers = members.map(async |member| {

@@ -109,6 +109,7 @@ fn issued_by(issuer: &str) -> Summary {
         not_before: Timestamp::UNIX_EPOCH,
         not_after: Timestamp::MAX,
         objection: None,
+        encoded: Vec::new(),
     }
 }
 

@@ -91,11 +91,8 @@ impl Connector {
             "" => host,
             name => name,
         };
-        let name = ServerName::try_from(host.to_string()).map_err(|_| {
-            io::Error::other(format!(
-                "tls: invalid server name {host:?}: expected a host name or an IP address"
-            ))
-        })?;
+        let name = ServerName::try_from(host.to_string())
+            .map_err(|_| io::Error::other(errors::InvalidName(host.into())))?;
         let own = self.clone();
         let is_member = self
             .options

@@ -229,6 +229,13 @@ pub fn refusal(error: &io::Error) -> Option<String> {
 #[error("transport: certificate serial {0} revoked")]
 pub(crate) struct RevokedSerial(pub String);
 
+/// rustls cannot connect to a host with this name, such as `etcd.2`.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "tls: invalid server name {0:?}: expected an IP address, or a host name whose last label is not a number"
+)]
+pub(crate) struct InvalidName(pub String);
+
 fn inner<E: std::error::Error + 'static>(error: &io::Error) -> Option<&E> {
     error.get_ref()?.downcast_ref()
 }
@@ -238,8 +245,11 @@ fn tls_error(error: &io::Error) -> Option<&Error> {
     late.or_else(|| inner(&inner::<Handshake>(error)?.error))
 }
 
-/// Returns the reason if a handshake has failed because this side rejected the certificate of the other side.
+/// Returns the reason if a handshake has failed because this side rejected the name or the certificate of the other side.
 pub fn rejection(error: &io::Error) -> Option<String> {
+    if let Some(name) = inner::<InvalidName>(error) {
+        return Some(name.to_string());
+    }
     let error = inner(&inner::<Handshake>(error)?.error)?;
     matches!(error, Error::InvalidCertificate(_)).then(|| plain(error))
 }

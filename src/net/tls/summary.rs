@@ -3,7 +3,7 @@
 use std::fmt;
 
 use jiff::Timestamp;
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, ServerName};
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::{X509Certificate, X509Name};
 
@@ -19,6 +19,8 @@ pub struct Summary {
     pub not_after: Timestamp,
     /// Why kv rejects the certificate, even if it trusts the issuer and the dates are right.
     pub objection: Option<Objection>,
+    /// The certificate in DER.
+    pub encoded: Vec<u8>,
 }
 
 impl Summary {
@@ -37,7 +39,15 @@ impl Summary {
             not_before: date(parsed.validity().not_before.timestamp()),
             not_after: date(parsed.validity().not_after.timestamp()),
             objection: verify::objection(chain, &[]).map(Objection::new),
+            encoded: chain[0].to_vec(),
         })
+    }
+
+    /// Fails if a client would reject this certificate for the server `host`.
+    pub fn check_host(&self, host: &str) -> Result<(), String> {
+        let name = ServerName::try_from(host).map_err(|error| format!("{host}: {error}"))?;
+        let checked = verify::check_name(&self.encoded[..].into(), &name);
+        checked.map_err(|error| Objection::new(error).text)
     }
 
     pub fn is_valid_now(&self) -> bool {

@@ -104,6 +104,16 @@ impl Config {
         convert::convert(typed)
     }
 
+    /// Validates the command line of a server on another machine, as far as that needs neither its files nor its
+    /// environment variables.
+    pub fn check_remote(typed: &FlagValues) -> Result<(), Reason> {
+        // `derive_defaults` is left out: it removes the defaults of flags that a variable may set.
+        logging(typed).map_err(|refusal| refusal.to_string())?;
+        let config = Config::check(typed)?;
+        config.tls_policy.settings()?;
+        Ok(())
+    }
+
     /// Returns the source address for peer connections if `SetMemberLocalAddr` is on: the first advertised peer IP
     /// address that is not loopback or unspecified.
     pub(crate) fn local_address(&self) -> Option<IpAddr> {

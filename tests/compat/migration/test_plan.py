@@ -108,6 +108,32 @@ class Plan(Test):
         self.assertIn("marked as a CA", cluster.kv("doctor"))
         self.assertIn("marked as a CA", subprocess.run([KV, "adopt", "check", member.data], capture_output=True, text=True).stderr)
 
+    def test_each_peer_url_is_checked_against_its_certificate(self):
+        cluster = self.cluster(2)
+        cert, key = cluster.top / "peer.crt", cluster.top / "peer.key"
+        run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=peer", "-addext", "subjectAltName=IP:127.0.0.1",
+            "-keyout", key, "-out", cert)
+        for member in cluster.members:
+            member.peer_url = member.peer_url.replace("http:", "https:")
+        cluster.flags += [f"--peer-cert-file={cert}", f"--peer-key-file={key}", f"--peer-trusted-ca-file={cert}"]
+        cluster.start("3.7")
+        self.assertIn("No problem was found", cluster.kv("adopt", "plan"))
+
+        url = cluster.members[0].peer_url
+        cluster.kv("member", "update", "a", f"--peer-urls={url},{url.replace('127.0.0.1', 'localhost')},https://127.0.0.1:1")
+        plan = until(lambda: cluster.kv("adopt", "plan", codes=[1]))
+        self.assertIn("valid for 127.0.0.1, not localhost", plan)
+        self.assertIn("Not checked: the certificate at https://127.0.0.1:1,", plan.splitlines()[-1])
+
+    def test_generated_peer_certificates_need_no_names(self):
+        cluster = self.cluster(2)
+        for member in cluster.members:
+            member.peer_url = member.peer_url.replace("http:", "https:")
+        cluster.flags += ["--peer-auto-tls"]
+        cluster.start("3.7")
+        cluster.kv("member", "update", "a", f"--peer-urls={cluster.members[0].peer_url.replace('127.0.0.1', 'localhost')}")
+        self.assertIn("No problem was found", cluster.kv("adopt", "plan"))
+
     def test_a_missing_member_stops_the_plan(self):
         cluster = self.cluster(3)
         cluster.start("3.5")
