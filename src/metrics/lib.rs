@@ -254,6 +254,7 @@ table! {
     CLIENT_CERTIFICATE_DAYS: GaugeVec = reals("kv_tls_client_certificate_days_left", "Days until the certificate of a client expires, if that is within a month", &["name"]);
     CLUSTER_KEY: IntGaugeVec = gauges("kv_cluster_key", "1 for the generations of the cluster key that this member trusts; the first one signs", &["generations"]);
     SHARED_CA: IntGauge = gauge("kv_tls_shared_ca", "1 if the peer port accepted the certificates of clients when this member started");
+    REQUIRES_CERTIFICATE: IntGaugeVec = gauges("kv_tls_requires_certificate", "1 if all URLs of the client port or of the peer port require a certificate", &["port"]);
     INCARNATION: IntGaugeVec = gauges("kv_cluster_incarnation", "1 for the number that tells this cluster from others with its ID", &["incarnation"]);
     KV_VERSION: IntGaugeVec = gauges("kv_version", "1 for the version of kv that runs", &["version"]);
     DISK_FREE: IntGauge = gauge("kv_disk_free_bytes", "Free space on the disk of the data or of the log, whichever has less");

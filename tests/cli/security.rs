@@ -1,7 +1,7 @@
 //! The programs reveal no secret in files or logs, ignore no security flag, and treat stored text as hostile.
 
 use crate::harness::shell::{Fixture, run, text};
-use crate::harness::{Server, TempDir};
+use crate::harness::{Server, TempDir, ask_until};
 
 #[test]
 #[ignore = "full set: needs other programs"]
@@ -130,4 +130,12 @@ fn restore_warns_if_it_lacks_the_authentication_of_the_cluster() {
             "{shown}"
         );
     }
+}
+
+#[test]
+fn doctor_warns_if_clients_need_credentials_and_peers_do_not() {
+    let cluster = Fixture::with_flags(1, &["--bcrypt-cost=4"]);
+    cluster.check(&[("kv user add root:pw && kv auth enable", 0, "")]);
+    let report = || cluster.sh("kv doctor --user=root:pw -w json").1;
+    ask_until(report, |report| report.contains("open-peer-port"));
 }

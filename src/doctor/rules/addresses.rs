@@ -306,6 +306,32 @@ pub(crate) fn unguarded(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
+pub(crate) fn open_peer_port(cluster: &Cluster) -> Vec<Finding> {
+    let is_open = |node: &&MemberProbe| {
+        let ports =
+            BTreeMap::from_iter(node.metrics.by_label("kv_tls_requires_certificate", "port"));
+        let guards_clients =
+            cluster.auth_enabled == Some(true) || ports.get("client") == Some(&1.0);
+        guards_clients && ports.get("peer") == Some(&0.0)
+    };
+    let names = Vec::from_iter(
+        cluster
+            .running()
+            .filter(is_open)
+            .map(|node| cluster.name_of(node)),
+    );
+    if names.is_empty() {
+        return Vec::new();
+    }
+
+    vec![finding(
+        Level::Risk,
+        "Clients need credentials, but any process that reaches the peer port can act as root",
+        format!("the peer port of {} requires no certificate", list(&names)),
+        "Use https:// peer URLs with --peer-trusted-ca-file, or --cluster-key-file:  docs/guides/certificates.md",
+    )]
+}
+
 pub(crate) fn certificate(cluster: &Cluster) -> Vec<Finding> {
     const CERTIFICATE_DAYS: f64 = 30.0;
     each(cluster, |node, _, name| {

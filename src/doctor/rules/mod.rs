@@ -124,6 +124,7 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
     ("few-files", performance::low_file_limit),
     ("heavy-prefix", data::heavy_prefix),
     ("plain-passwords", addresses::plain_passwords),
+    ("open-peer-port", addresses::open_peer_port),
     ("unguarded", addresses::unguarded),
     ("hidden-members", addresses::hidden_members),
     ("young", members::recent_restarts),

@@ -80,6 +80,11 @@ fn show(cluster: &mut Cluster, before: &str, now: &str) {
 
 const MEMORY_FULL: &str = "kv_memory_full 1\nkv_memory_limit_bytes 1e9\n";
 
+fn require_certificates(cluster: &mut Cluster, client: u8, peer: u8) {
+    let line = |port, value| format!("kv_tls_requires_certificate{{port=\"{port}\"}} {value}\n");
+    show(cluster, "", &(line("client", client) + &line("peer", peer)));
+}
+
 fn slow(cluster: &mut Cluster, metric: &str) {
     let lines = format!("{metric}_bucket{{le=\"0.001\"}} 50\n{metric}_bucket{{le=\"4\"}} 100\n");
     show(cluster, "", &lines);
@@ -392,6 +397,9 @@ fn each_rule_detects_its_condition() {
             c.heaviest = Some(("/logs/".into(), 900, 1000));
         }),
         (&["plain-passwords"], |c| c.auth_enabled = Some(true)),
+        (&["open-peer-port"], |c| require_certificates(c, 1, 0)),
+        (&[], |c| require_certificates(c, 1, 1)),
+        (&[], |c| require_certificates(c, 0, 0)),
         (&["unguarded"], |c| c.auth_enabled = Some(false)),
         (&["young"], |c| {
             let now = Timestamp::now().as_second();

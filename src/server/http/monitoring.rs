@@ -109,6 +109,18 @@ impl Http {
 fn measure(member: &Member) {
     metrics::TASKS.set(member.node.threads().tasks() as i64);
     member.tls.measure();
+
+    let config = &member.config;
+    for (port, tls, urls) in [
+        ("client", &config.client_tls, &config.listen_client),
+        ("peer", &config.peer_tls, &config.listen_peer),
+    ] {
+        let is_required = tls.requires_certificate() && urls.iter().all(kv_net::Url::is_secure);
+        metrics::REQUIRES_CERTIFICATE
+            .with_label_values(&[port])
+            .set(is_required.into());
+    }
+
     let incarnation = format!("{:x}", member.node.cluster().incarnation());
     metrics::INCARNATION.reset();
     metrics::INCARNATION
