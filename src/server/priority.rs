@@ -89,16 +89,16 @@ fn first_key(method: Method, mut message: &[u8]) -> Option<&[u8]> {
     const NESTED_TXN: u32 = 4;
     if method != Txn {
         let has_key = matches!(method, Range | RangeStream | Put | DeleteRange);
-        return has_key.then(|| field(message, KEY))?;
+        return has_key.then(|| last_field(message, KEY))?;
     }
     loop {
         if let Some(compare) = field(message, COMPARE) {
-            return field(compare, COMPARED_KEY);
+            return last_field(compare, COMPARED_KEY);
         }
         let mut operation = field(message, SUCCESS).or_else(|| field(message, FAILURE))?;
         match take(&mut operation)? {
             (NESTED_TXN, Raw::Bytes(txn)) => message = txn,
-            (_, Raw::Bytes(request)) => return field(request, KEY),
+            (_, Raw::Bytes(request)) => return last_field(request, KEY),
             (_, Raw::Number(_)) => return None,
         }
     }
@@ -113,6 +113,19 @@ fn field(mut message: &[u8], number: u32) -> Option<&[u8]> {
             return Some(content);
         }
     }
+}
+
+/// Like [`field`], for a field that is no list. If it occurs twice, protobuf uses the last value.
+fn last_field(mut message: &[u8], number: u32) -> Option<&[u8]> {
+    let mut last = None;
+    while !message.is_empty() {
+        if let (found, Raw::Bytes(content)) = take(&mut message)?
+            && found == number
+        {
+            last = Some(content);
+        }
+    }
+    last
 }
 
 #[cfg(test)]
@@ -186,5 +199,13 @@ mod tests {
             let error = error.expect_err(rule);
             assert!(error.contains(&format!("{rule:?}")) && error.contains("user:backup=low"));
         }
+    }
+
+    #[test]
+    fn repeated_key_field_counts_as_it_is_decoded() {
+        let message = [put("high"), put("low")]
+            .map(|put| put.encode_to_vec())
+            .concat();
+        assert_eq!(first_key(Method::Put, &message), Some(&b"low"[..]));
     }
 }
