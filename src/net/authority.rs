@@ -20,8 +20,8 @@ const HEAD_BYTES: usize = 9;
 /// HTTP/2's defaults for the size of a frame, and of the table of earlier headers.
 const FRAME_BYTES: usize = 16 << 10;
 const TABLE_BYTES: usize = 4096;
-/// The limit for a header block, encoded or decoded. h2 itself rejects smaller ones.
-const BLOCK_BYTES: usize = 128 << 10;
+/// The limit for a header block, encoded or decoded. h2 accepts 16 KiB, and decoding much more can take seconds.
+const BLOCK_BYTES: usize = 20 << 10;
 
 // The types and the flags of frames.
 const HEADERS: u8 = 1;
