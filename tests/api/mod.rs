@@ -9,6 +9,7 @@ mod cluster_key;
 mod gateway;
 mod history_service;
 mod locks;
+mod open_routes;
 mod proxy;
 mod proxy_cluster;
 mod single_member;

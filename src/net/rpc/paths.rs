@@ -19,8 +19,9 @@ pub fn find(path: &str) -> Option<&'static Route> {
     ROUTES.get(path)
 }
 
+/// The paths of the JSON gateway.
 #[rustfmt::skip]
-const PATHS: &[(&str, Method)] = &[
+pub const PATHS: &[(&str, Method)] = &[
     ("/v3/kv/range", Method::Range),
     ("/v3/kv/put", Method::Put),
     ("/v3/kv/deleterange", Method::DeleteRange),
