@@ -63,7 +63,10 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> i
 
 /// Returns true if a DNS name of the certificate matches `host`.
 pub(crate) fn names_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
-    Names::of(certificate).is_ok_and(|names| names.match_host(host))
+    let mut names = Names::of(certificate).unwrap_or_default();
+    // As in Go, a name with a final dot matches no host.
+    names.hosts.retain(|name| !name.ends_with('.'));
+    names.match_host(host)
 }
 
 async fn resolves_to(host: String, remote: IpAddr) -> bool {

@@ -42,6 +42,8 @@ pub(crate) struct Trusted {
     subjects: Vec<DistinguishedName>,
     /// The Unix times at which all `roots` are valid.
     all_valid: RangeInclusive<i64>,
+    /// True if all `roots` may sign for both clients and servers.
+    all_unrestricted: bool,
     certificates: Vec<Certificate<'static>>,
 }
 
@@ -80,38 +82,48 @@ impl Trusted {
         };
         roots.add_parsable_certificates(signers().cloned());
         let (mut from, mut until) = (i64::MIN, i64::MAX);
+        let mut all_unrestricted = true;
         for signer in signers().flat_map(parse) {
+            all_unrestricted &= Side::Client.may_use(&signer) && Side::Server.may_use(&signer);
             from = from.max(signer.validity().not_before.timestamp());
             until = until.min(signer.validity().not_after.timestamp());
         }
         Trusted {
             all_valid: from..=until,
+            all_unrestricted,
             roots: Arc::new(roots),
             subjects: all.subjects(),
             certificates,
         }
     }
 
-    /// Fails unless a verified chain also leads to a CA that is valid `now`. Go checks this, and webpki does not. If
-    /// some CA is not valid, `verifies` repeats the verification with the others.
-    fn check_root_time(
+    /// Fails unless a verified chain also leads to a CA that passes [`check_use`]. Go checks this, and webpki does not.
+    /// If some CA fails, `verifies` repeats the verification with the others.
+    fn check_root(
         &self,
+        side: Side,
         now: UnixTime,
         verifies: impl FnOnce(Arc<RootCertStore>) -> bool,
     ) -> Result<(), Error> {
-        if self.all_valid.contains(&(now.as_secs() as i64)) {
+        if self.all_unrestricted && self.all_valid.contains(&(now.as_secs() as i64)) {
             return Ok(());
         }
-        let is_valid = |certificate: &&Certificate<'_>| {
-            may_sign(certificate)
-                && parse(certificate).is_ok_and(|parsed| check_time(&parsed, now).is_ok())
-        };
+
+        let mut usable = Vec::new();
+        let mut failure = Ok(());
+        for ca in self.certificates.iter().filter(|ca| may_sign(ca)) {
+            match check_use(&parse(ca)?, side, now) {
+                Ok(()) => usable.push(ca.clone()),
+                failed => failure = failed,
+            }
+        }
+
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(self.certificates.iter().filter(is_valid).cloned());
+        roots.add_parsable_certificates(usable);
         if verifies(Arc::new(roots)) {
             Ok(())
         } else {
-            Err(CertificateError::Expired.into())
+            failure
         }
     }
 
@@ -130,13 +142,22 @@ impl Trusted {
                 Ok(false)
             };
         }
-        let parsed = parse(certificate)?;
-        check_time(&parsed, now)?;
-        if side.may_use(&parsed) {
-            Ok(true)
-        } else {
-            Err(CertificateError::InvalidPurpose.into())
-        }
+        check_use(&parse(certificate)?, side, now)?;
+        Ok(true)
+    }
+}
+
+/// Fails unless the dates and the extended key usage of a trusted certificate allow it for this `side`.
+pub(super) fn check_use(
+    certificate: &X509Certificate<'_>,
+    side: Side,
+    now: UnixTime,
+) -> Result<(), Error> {
+    check_time(certificate, now)?;
+    if side.may_use(certificate) {
+        Ok(())
+    } else {
+        Err(CertificateError::InvalidPurpose.into())
     }
 }
 
@@ -148,7 +169,7 @@ pub(super) enum Side {
 
 impl Side {
     /// Returns true unless the extended key usage of the certificate excludes this side.
-    pub(super) fn may_use(self, certificate: &X509Certificate<'_>) -> bool {
+    fn may_use(self, certificate: &X509Certificate<'_>) -> bool {
         let usage = certificate.extended_key_usage().ok().flatten();
         usage.is_none_or(|usage| match self {
             Side::Client => usage.value.any || usage.value.client_auth,
@@ -221,7 +242,16 @@ pub(super) fn may_sign(certificate: &Certificate<'_>) -> bool {
     let Ok(parsed) = parse(certificate) else {
         return false;
     };
-    // Older versions have no extensions, so they cannot be marked as a CA.
+
+    let mut critical = parsed
+        .extensions()
+        .iter()
+        .filter(|extension| extension.critical);
+    if critical.any(|extension| extension.parsed_extension().unsupported()) {
+        return false;
+    }
+
+    // Older versions have no extensions, so each of their trusted certificates counts as a CA.
     let is_ca = parsed.version() != X509Version::V3 || parsed.is_ca();
     let usage = parsed.key_usage();
     is_ca && usage.is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
@@ -350,7 +380,7 @@ impl ClientVerifier {
         let verify = |chains: &dyn ClientCertVerifier| chains.verify_client_cert(leaf, others, now);
         verify(&**chains)?;
 
-        self.trusted.check_root_time(now, |roots| {
+        self.trusted.check_root(Side::Client, now, |roots| {
             let chains = WebPkiClientVerifier::builder_with_provider(roots, self.provider.clone());
             chains.build().is_ok_and(|chains| verify(&*chains).is_ok())
         })
@@ -457,7 +487,7 @@ impl ServerCertVerifier for ServerVerifier {
                 verify_server_cert_signed_by_trust_anchor(&parsed, roots, others, now, algorithms)
             };
             verify(&trusted.roots)?;
-            trusted.check_root_time(now, |roots| verify(&roots).is_ok())?;
+            trusted.check_root(Side::Server, now, |roots| verify(&roots).is_ok())?;
         }
 
         check_name(leaf, name)?;
@@ -589,6 +619,8 @@ mod tests {
             ("*.etcd", "etcd", false),
             ("*.etcd", "a.b.etcd", false),
             ("*.etcd", "a.etcd.example", false),
+            ("*.etcd.", "a.etcd", false),
+            ("a.etcd.", "a.etcd", false),
             ("*etcd", "my-etcd", false),
             ("*", "etcd", false),
             ("*.0.0.1", "127.0.0.1", false),
@@ -605,6 +637,8 @@ mod tests {
         let subtree = |name: &str| vec![rcgen::GeneralSubtree::DnsName(name.into())];
         for (permitted_subtrees, excluded_subtrees, expected) in [
             (vec![], vec![], true),
+            // Go accepts this one.
+            (subtree("etcd"), vec![], false),
             (subtree("example"), vec![], false),
             (vec![], subtree("etcd"), false),
             (vec![], subtree("host.etcd"), false),
@@ -623,6 +657,31 @@ mod tests {
                 .signed_by(&KeyPair::generate().unwrap(), &issuer)
                 .unwrap();
             assert_eq!(accepted(&[ca], leaf.der(), &[]), (expected, expected));
+        }
+    }
+
+    #[test]
+    fn restrictions_of_a_trusted_ca_apply() {
+        use rcgen::ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
+        for (usage, is_critical, expected) in [
+            (ClientAuth, false, (true, false)),
+            (ServerAuth, false, (false, true)),
+            (Any, false, (true, true)),
+            (Any, true, (false, false)),
+        ] {
+            let mut unknown = rcgen::CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]);
+            unknown.set_criticality(is_critical);
+
+            let (mut params, key) = named("ca");
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.extended_key_usages = vec![usage];
+            params.custom_extensions = vec![unknown];
+            let ca = params.self_signed(&key).unwrap().der().clone();
+            let issuer = Issuer::new(params, key);
+
+            let (params, key) = named("alice");
+            let leaf = params.signed_by(&key, &issuer).unwrap();
+            assert_eq!(accepted(&[ca], leaf.der(), &[]), expected);
         }
     }
 }

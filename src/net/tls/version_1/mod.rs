@@ -20,7 +20,7 @@ use webpki::RawPublicKeyEntity;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 use super::files;
-use super::verify::{Side, check_time, may_sign};
+use super::verify::{Side, check_time, check_use, may_sign};
 
 /// A certificate of version 1, not yet verified.
 pub(super) struct Version1<'a> {
@@ -108,10 +108,7 @@ impl<'a> Version1<'a> {
 
 /// Fails unless the CA may sign for any client `now`.
 fn check_issuer(ca: &X509Certificate<'_>, now: UnixTime) -> Result<(), Error> {
-    check_time(ca, now)?;
-    if !Side::Client.may_use(ca) {
-        return Err(CertificateError::InvalidPurpose.into());
-    }
+    check_use(ca, Side::Client, now)?;
 
     // Only webpki evaluates name constraints.
     match ca.name_constraints() {
