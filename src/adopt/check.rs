@@ -68,7 +68,12 @@ impl Check {
             } else {
                 ""
             };
-            let report = format!("kv accepts {shown}.{rest}");
+            let limit = if tls::Summary::read(&shown)?.is_version_1() {
+                " only from a client, because it has X.509 version 1"
+            } else {
+                ""
+            };
+            let report = format!("kv accepts {shown}{limit}.{rest}");
             return reporter.result(&report, json!({ "path": shown, "report": report }));
         }
         let bar = progress::time(Voice::Own, format!("reading {shown}"));

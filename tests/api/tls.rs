@@ -390,12 +390,10 @@ async fn unsupported_certificates_are_found_in_files_and_at_peer_urls() {
         if extension.is_empty() && made.contains("Version: 3") {
             continue;
         }
-        // A file may be that of a client, which can have version 1.
-        let in_file = reason.filter(|_| !extension.is_empty());
         for flags in ["", "--key=m.key --cacert=ca.crt"] {
             let shown = sh(&format!("kv adopt check m.crt {flags}"));
             assert!(
-                shown.contains(in_file.unwrap_or("kv accepts")),
+                shown.contains(reason.unwrap_or("kv accepts")),
                 "{extension}: {shown}"
             );
         }

@@ -5,7 +5,7 @@ use std::fmt;
 use jiff::Timestamp;
 use rustls::pki_types::{CertificateDer, ServerName};
 use x509_parser::extensions::ParsedExtension;
-use x509_parser::prelude::{X509Certificate, X509Name};
+use x509_parser::prelude::{X509Certificate, X509Name, X509Version};
 
 use super::{Objection, files, verify};
 
@@ -48,6 +48,11 @@ impl Summary {
         let name = ServerName::try_from(host).map_err(|error| format!("{host}: {error}"))?;
         let checked = verify::check_name(&self.encoded[..].into(), &name);
         checked.map_err(|error| Objection::new(error).text)
+    }
+
+    pub fn is_version_1(&self) -> bool {
+        files::parse(&self.encoded[..].into())
+            .is_ok_and(|parsed| parsed.version() == X509Version::V1)
     }
 
     pub fn is_valid_now(&self) -> bool {
