@@ -64,8 +64,10 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> i
 /// Returns true if a DNS name of the certificate matches `host`.
 pub(crate) fn names_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let mut names = Names::of(certificate).unwrap_or_default();
-    // As in Go, a name with a final dot matches no host.
-    names.hosts.retain(|name| !name.ends_with('.'));
+    // As in Go, a name with a final dot matches only a host with the same spelling.
+    names
+        .hosts
+        .retain(|name| !name.ends_with('.') || name.eq_ignore_ascii_case(host));
     names.match_host(host)
 }
 

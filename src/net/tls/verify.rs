@@ -98,33 +98,26 @@ impl Trusted {
     }
 
     /// Fails unless a verified chain also leads to a CA that passes [`check_use`]. Go checks this, and webpki does not.
-    /// If some CA fails, `verifies` repeats the verification with the others.
+    /// If some CA fails, `verifies` repeats the verification with each CA alone.
     fn check_root(
         &self,
         side: Side,
         now: UnixTime,
-        verifies: impl FnOnce(Arc<RootCertStore>) -> bool,
+        verifies: impl Fn(Arc<RootCertStore>) -> bool,
     ) -> Result<(), Error> {
         if self.all_unrestricted && self.all_valid.contains(&(now.as_secs() as i64)) {
             return Ok(());
         }
 
-        let mut usable = Vec::new();
-        let mut failure = Ok(());
+        let mut checked = Err(CertificateError::UnknownIssuer.into());
         for ca in self.certificates.iter().filter(|ca| may_sign(ca)) {
-            match check_use(&parse(ca)?, side, now) {
-                Ok(()) => usable.push(ca.clone()),
-                failed => failure = failed,
+            let mut alone = RootCertStore::empty();
+            alone.add_parsable_certificates([ca.clone()]);
+            if checked.is_err() && verifies(Arc::new(alone)) {
+                checked = check_use(&parse(ca)?, side, now);
             }
         }
-
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(usable);
-        if verifies(Arc::new(roots)) {
-            Ok(())
-        } else {
-            failure
-        }
+        checked
     }
 
     /// Returns true if the certificate is itself in the trusted file. Fails if such a certificate has the wrong
@@ -247,7 +240,7 @@ pub(super) fn may_sign(certificate: &Certificate<'_>) -> bool {
         .extensions()
         .iter()
         .filter(|extension| extension.critical);
-    if critical.any(|extension| extension.parsed_extension().unsupported()) {
+    if critical.any(|extension| !may_be_critical(extension.oid.as_bytes())) {
         return false;
     }
 
@@ -255,6 +248,12 @@ pub(super) fn may_sign(certificate: &Certificate<'_>) -> bool {
     let is_ca = parsed.version() != X509Version::V3 || parsed.is_ca();
     let usage = parsed.key_usage();
     is_ca && usage.is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
+}
+
+/// Returns true for the extensions that Go evaluates: usages, names, constraints, policies and CRL addresses.
+fn may_be_critical(oid: &[u8]) -> bool {
+    // The first two bytes encode 2.5.29.
+    matches!(oid, [0x55, 0x1d, 15 | 17 | 19 | 30..=33 | 36 | 37 | 54])
 }
 
 /// Rejects a certificate that is not valid yet or has expired.
@@ -621,6 +620,8 @@ mod tests {
             ("*.etcd", "a.etcd.example", false),
             ("*.etcd.", "a.etcd", false),
             ("a.etcd.", "a.etcd", false),
+            ("a.etcd.", "a.etcd.", true),
+            ("*.etcd.", "a.etcd.", false),
             ("*etcd", "my-etcd", false),
             ("*", "etcd", false),
             ("*.0.0.1", "127.0.0.1", false),
