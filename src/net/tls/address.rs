@@ -64,10 +64,8 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> i
 /// Returns true if a DNS name of the certificate matches `host`.
 pub(crate) fn names_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let mut names = Names::of(certificate).unwrap_or_default();
-    // As in Go, a name with a final dot matches only a host with the same spelling.
-    names
-        .hosts
-        .retain(|name| !name.ends_with('.') || name.eq_ignore_ascii_case(host));
+    // In Go, a name with a final dot matches only a host with that dot, which rustls has removed.
+    names.hosts.retain(|name| !name.ends_with('.'));
     names.match_host(host)
 }
 

@@ -620,7 +620,6 @@ mod tests {
             ("*.etcd", "a.etcd.example", false),
             ("*.etcd.", "a.etcd", false),
             ("a.etcd.", "a.etcd", false),
-            ("a.etcd.", "a.etcd.", true),
             ("*.etcd.", "a.etcd.", false),
             ("*etcd", "my-etcd", false),
             ("*", "etcd", false),
