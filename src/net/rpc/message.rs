@@ -539,6 +539,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_read_cancelled_during_decompression_loses_no_message() {
+        // Use the simulated scheduler, so that blocking work cannot finish before the first poll.
+        SimScheduler::set(Some(SimScheduler::new(|| std::time::Duration::ZERO)));
+
         let dense = encode(&put(100_000), Encoding::Gzip).expect("a frame");
         assert!(dense.len() < 1000);
         let open = |_| Inbound::new(body(&[&dense]), Encoding::Gzip, 1 << 20, &remote());
@@ -556,6 +559,7 @@ mod tests {
                 assert_eq!(message.expect("no error"), want);
             }
         }
+        SimScheduler::set(None);
     }
 
     #[tokio::test]
