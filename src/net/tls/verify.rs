@@ -44,6 +44,8 @@ pub(crate) struct Trusted {
     all_valid: RangeInclusive<i64>,
     /// True if all `roots` may sign for both clients and servers.
     all_unrestricted: bool,
+    /// The lowest path length limit among the `roots`.
+    fewest_intermediates: usize,
     certificates: Vec<Certificate<'static>>,
 }
 
@@ -83,38 +85,38 @@ impl Trusted {
         roots.add_parsable_certificates(signers().cloned());
         let (mut from, mut until) = (i64::MIN, i64::MAX);
         let mut all_unrestricted = true;
+        let mut fewest_intermediates = usize::MAX;
         for signer in signers().flat_map(parse) {
             all_unrestricted &= Side::Client.may_use(&signer) && Side::Server.may_use(&signer);
+            fewest_intermediates = fewest_intermediates.min(max_intermediates(&signer));
             from = from.max(signer.validity().not_before.timestamp());
             until = until.min(signer.validity().not_after.timestamp());
         }
         Trusted {
             all_valid: from..=until,
             all_unrestricted,
+            fewest_intermediates,
             roots: Arc::new(roots),
             subjects: all.subjects(),
             certificates,
         }
     }
 
-    /// Fails unless a verified chain also leads to a CA that passes [`check_use`]. Go checks this, and webpki does not.
-    /// If some CA fails, `verifies` repeats the verification with each CA alone.
-    fn check_root(
-        &self,
-        side: Side,
-        now: UnixTime,
-        verifies: impl Fn(Arc<RootCertStore>) -> bool,
-    ) -> Result<(), Error> {
-        if self.all_unrestricted && self.all_valid.contains(&(now.as_secs() as i64)) {
+    /// Fails unless a verified chain also leads to a CA whose own dates, key usage and path length allow it. Go checks
+    /// these, and webpki does not. If some CA could fail, the verification is repeated with each CA alone.
+    fn check_root(&self, chain: &Chain<'_>) -> Result<(), Error> {
+        let all_allow = self.all_unrestricted
+            && self.all_valid.contains(&(chain.now.as_secs() as i64))
+            && chain.others.len() <= self.fewest_intermediates;
+        if all_allow {
             return Ok(());
         }
 
         let mut checked = Err(CertificateError::UnknownIssuer.into());
         for ca in self.certificates.iter().filter(|ca| may_sign(ca)) {
-            let mut alone = RootCertStore::empty();
-            alone.add_parsable_certificates([ca.clone()]);
-            if checked.is_err() && verifies(Arc::new(alone)) {
-                checked = check_use(&parse(ca)?, side, now);
+            let parsed = parse(ca)?;
+            if checked.is_err() && chain.verify(ca, max_intermediates(&parsed)).is_ok() {
+                checked = check_use(&parsed, chain.side, chain.now);
             }
         }
         checked
@@ -138,6 +140,51 @@ impl Trusted {
         check_use(&parse(certificate)?, side, now)?;
         Ok(true)
     }
+}
+
+/// The certificates that the other side has sent in a handshake.
+struct Chain<'a> {
+    leaf: &'a Certificate<'a>,
+    others: &'a [Certificate<'a>],
+    side: Side,
+    now: UnixTime,
+    provider: &'a CryptoProvider,
+}
+
+impl Chain<'_> {
+    /// Fails unless a path with at most `max_intermediates` leads from the leaf to `ca`.
+    fn verify(&self, ca: &Certificate<'_>, max_intermediates: usize) -> Result<(), webpki::Error> {
+        let check_length = |path: &webpki::VerifiedPath<'_>| {
+            let fits = path.intermediate_certificates().count() <= max_intermediates;
+            fits.then_some(())
+                .ok_or(webpki::Error::PathLenConstraintViolated)
+        };
+        let usage = match self.side {
+            Side::Client => webpki::KeyUsage::client_auth(),
+            Side::Server => webpki::KeyUsage::server_auth(),
+        };
+
+        let algorithms = self.provider.signature_verification_algorithms.all;
+        let anchors = [webpki::anchor_from_trusted_cert(ca)?];
+        let leaf = webpki::EndEntityCert::try_from(self.leaf)?;
+        leaf.verify_for_usage(
+            algorithms,
+            &anchors,
+            self.others,
+            self.now,
+            usage,
+            None,
+            Some(&check_length),
+        )?;
+        Ok(())
+    }
+}
+
+/// Returns the path length limit of a CA: how many other CAs may be between it and a leaf.
+fn max_intermediates(ca: &X509Certificate<'_>) -> usize {
+    let constraints = ca.basic_constraints().ok().flatten();
+    let limit = constraints.and_then(|constraints| constraints.value.path_len_constraint);
+    limit.map_or(usize::MAX, |limit| limit as usize)
 }
 
 /// Fails unless the dates and the extended key usage of a trusted certificate allow it for this `side`.
@@ -376,12 +423,14 @@ impl ClientVerifier {
             .chains
             .as_ref()
             .ok_or(CertificateError::UnknownIssuer)?;
-        let verify = |chains: &dyn ClientCertVerifier| chains.verify_client_cert(leaf, others, now);
-        verify(&**chains)?;
+        chains.verify_client_cert(leaf, others, now)?;
 
-        self.trusted.check_root(Side::Client, now, |roots| {
-            let chains = WebPkiClientVerifier::builder_with_provider(roots, self.provider.clone());
-            chains.build().is_ok_and(|chains| verify(&*chains).is_ok())
+        self.trusted.check_root(&Chain {
+            leaf,
+            others,
+            side: Side::Client,
+            now,
+            provider: &self.provider,
         })
     }
 }
@@ -482,11 +531,20 @@ impl ServerCertVerifier for ServerVerifier {
         if !trusted.has(leaf, Side::Server, now)? {
             let parsed = ParsedCertificate::try_from(leaf)?;
             let algorithms = self.provider.signature_verification_algorithms.all;
-            let verify = |roots: &RootCertStore| {
-                verify_server_cert_signed_by_trust_anchor(&parsed, roots, others, now, algorithms)
-            };
-            verify(&trusted.roots)?;
-            trusted.check_root(Side::Server, now, |roots| verify(&roots).is_ok())?;
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                &trusted.roots,
+                others,
+                now,
+                algorithms,
+            )?;
+            trusted.check_root(&Chain {
+                leaf,
+                others,
+                side: Side::Server,
+                now,
+                provider: &self.provider,
+            })?;
         }
 
         check_name(leaf, name)?;
@@ -590,6 +648,33 @@ mod tests {
         let mut others = vec![ca.clone(); 10];
         others.push(intermediate);
         assert_eq!(accepted(&[ca], &leaf, &others), (true, true));
+    }
+
+    #[test]
+    fn path_length_limit_of_a_trusted_ca_applies() {
+        for (limit, expected) in [(0, false), (1, true)] {
+            let (mut params, key) = named("ca");
+            params.is_ca = IsCa::Ca(BasicConstraints::Constrained(limit));
+            let trusted = [params.self_signed(&key).unwrap().der().clone()];
+            let ca = Issuer::new(params, key);
+
+            let (mut params, key) = named("intermediate");
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            let others = [
+                trusted[0].clone(),
+                params.signed_by(&key, &ca).unwrap().der().clone(),
+            ];
+            let intermediate = Issuer::new(params, key);
+
+            let (params, key) = named("alice");
+            for (issuer, expected) in [(&ca, true), (&intermediate, expected)] {
+                let leaf = params.signed_by(&key, issuer).unwrap();
+                assert_eq!(
+                    accepted(&trusted, leaf.der(), &others),
+                    (expected, expected)
+                );
+            }
+        }
     }
 
     #[test]
