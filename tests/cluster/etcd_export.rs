@@ -157,10 +157,11 @@ fn the_client_chooses_the_format_of_a_snapshot_before_the_server() {
         "./etcdctl snapshot save s.db",
         "kv snapshot save s.db",
         "kv snapshot save s.db --format=etcd",
+        "./etcdctl snapshot save s.db --format=kv",
     ];
     for (flags, wanted) in [
-        (&[][..], [true, false, true]),
-        (&["--snapshot-format=kv"], [false, false, true]),
+        (&[][..], [true, false, true, false]),
+        (&["--snapshot-format=kv"], [false, false, true, false]),
     ] {
         let dir = TempDir::new("export-format");
         let server = Server::start(dir.path(), flags);

@@ -242,8 +242,9 @@ def hash_kv(trial, server):
 
 def snapshots(trial, server):
     file = server.directory / "snapshot"
-    for form in ("native", "etcd") if trial.spec.name == "kv" else ("native",):
-        with trial.timed(f"snapshot.{form}"):
+    formats = {"native": "kv", "etcd": "etcd"} if trial.spec.name == "kv" else {"native": "etcd"}
+    for figure, form in formats.items():
+        with trial.timed(f"snapshot.{figure}"):
             tools.run(*trial.tools.ctl(server, "snapshot", "save", file, f"--format={form}"))
         file.unlink()
         os.sync()
