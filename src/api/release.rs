@@ -1,4 +1,7 @@
-//! The etcd release that this program is compatible with.
+//! The etcd release that this program is compatible with, and the log entries that it can apply.
+
+/// The highest level of a log entry that this version applies: see "File formats" in docs/reference/releases.md.
+pub const FORMAT_LEVEL: u32 = 1;
 
 /// The server version reported to members and clients.
 pub const VERSION: &str = "3.7.5";

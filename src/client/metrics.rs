@@ -53,6 +53,13 @@ impl Metrics {
         Some(format!("kv {version}"))
     }
 
+    /// Like [`Metrics::kv_version`], with the version of the `api` and the format level.
+    pub fn versions(&self, api: &str) -> Option<String> {
+        let own = self.kv_version()?;
+        let level = self.get("kv_format_level")?;
+        Some(format!("{own} (API {api}, level {level})"))
+    }
+
     /// Returns true if the name of any metric starts with `prefix`.
     pub fn has_prefix(&self, prefix: &str) -> bool {
         self.0.iter().any(|sample| sample.name.starts_with(prefix))

@@ -257,6 +257,7 @@ table! {
     REQUIRES_CERTIFICATE: IntGaugeVec = gauges("kv_tls_requires_certificate", "1 if all URLs of the client port or of the peer port require a certificate", &["port"]);
     INCARNATION: IntGaugeVec = gauges("kv_cluster_incarnation", "1 for the number that tells this cluster from others with its ID", &["incarnation"]);
     KV_VERSION: IntGaugeVec = gauges("kv_version", "1 for the version of kv that runs", &["version"]);
+    FORMAT_LEVEL: IntGauge = gauge("kv_format_level", "The highest format level of log entries that this member can apply");
     DISK_FREE: IntGauge = gauge("kv_disk_free_bytes", "Free space on the disk of the data or of the log, whichever has less");
     DATA_REPLACED: IntGauge = gauge("kv_damage_repaired_timestamp_seconds", "When damaged data was last replaced by that of the other members; 0 if no saved files show a repair");
     STALLED: IntGauge = gauge("kv_stalled", "1 if the log, a thread or the state machine has made no progress for several seconds");

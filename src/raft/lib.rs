@@ -45,6 +45,7 @@ pub use config::Timing;
 pub use fatal::Fatal;
 pub use identity::Identity;
 pub use initial::{InitialCluster, InitialFlags, InitialState};
+pub use log::entry::check_level;
 pub use node::{LeaseService, LogJoin, Node, Stall, Stalls, Status};
 pub use options::{Environment, MembershipRules, Options};
 pub use peers::Peers;

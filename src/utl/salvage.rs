@@ -85,6 +85,9 @@ fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
     let flushed = Machine::restore(&tables, &Default::default())?;
     let next = flushed.applied().map_or(0, |last| last.index + 1);
     let (mut entries, is_log_whole) = wal::salvage(wal, next, &scratch.join(""))?;
+    for entry in &entries {
+        kv_raft::check_level(&entry.data)?;
+    }
 
     let mut losses = Losses::default();
     // The log can replace the end of the journal.

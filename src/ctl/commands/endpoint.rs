@@ -168,13 +168,10 @@ async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
         }
         if wants_names {
             let server = context.config_of(&endpoint)?.endpoint(&endpoint);
-            let version = server
-                .metrics(METRICS_TIMEOUT)
-                .await
-                .and_then(|metrics| metrics.kv_version());
+            let metrics = server.metrics(METRICS_TIMEOUT).await;
             status
-                .kv_versions
-                .extend(version.map(|version| (endpoint, version)));
+                .metrics
+                .extend(metrics.map(|metrics| (endpoint, metrics)));
         }
         if wants_names && status.members.is_empty() {
             // Fetch the member list for the names in the table. It needs no quorum, and if it fails, the table has no
@@ -311,7 +308,7 @@ struct Status {
     /// The member list, which supplies the names in the table at a terminal.
     members: Vec<Member>,
     /// kv's own version by endpoint, for the table at a terminal.
-    kv_versions: BTreeMap<String, String>,
+    metrics: BTreeMap<String, kv_client::Metrics>,
 }
 
 impl Status {
@@ -423,10 +420,9 @@ impl Render for Status {
             let errors = status.errors.iter();
             let errors = errors.filter_map(|error| error.rsplit("alarm:").next());
             let errors = BTreeSet::from_iter(errors.map(str::trim));
-            let version = match self.kv_versions.get(endpoint) {
-                Some(own) => format!("{own} (API {})", status.version),
-                None => status.version.clone(),
-            };
+            let metrics = self.metrics.get(endpoint);
+            let version = metrics.and_then(|metrics| metrics.versions(&status.version));
+            let version = version.unwrap_or_else(|| status.version.clone());
             vec![
                 self.name(|member| member.id == id),
                 endpoint.clone(),

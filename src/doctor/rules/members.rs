@@ -95,10 +95,17 @@ pub(crate) fn learner(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub(crate) fn versions_differ(cluster: &Cluster) -> Vec<Finding> {
-    let versions: BTreeSet<&str> = cluster
+    let of_kv = cluster
         .alive()
-        .map(|(_, status)| &status.version[..])
-        .collect();
+        .filter_map(|(node, status)| node.metrics.versions(&status.version));
+    let mut versions = BTreeSet::from_iter(of_kv);
+    // etcd, and a member whose metrics cannot be read, show only the version of the API.
+    if versions.len() < 2 {
+        versions = cluster
+            .alive()
+            .map(|(_, status)| status.version.clone())
+            .collect();
+    }
     if versions.len() < 2 {
         return Vec::new();
     }

@@ -107,6 +107,29 @@ fn noisy_client_is_named_in_the_flag_that_lowers_its_priority() {
     assert!(fix.ends_with("--priority=user:backup=low"), "{fix}");
 }
 
+#[test]
+fn mixed_versions_of_kv_are_listed_with_their_levels() {
+    let mut cluster = healthy();
+    show(
+        &mut cluster,
+        "",
+        "kv_version{version=\"0.1.0\"} 1\nkv_format_level 1\n",
+    );
+    assert!(members::versions_differ(&cluster).is_empty());
+
+    cluster.nodes[1].metrics =
+        Metrics::parse("kv_version{version=\"0.2.0\"} 1\nkv_format_level 2\n");
+    let evidence = &members::versions_differ(&cluster)[0].evidence;
+    assert!(
+        evidence.contains("kv 0.1.0 (API 3.7.1, level 1)"),
+        "{evidence}"
+    );
+    assert!(
+        evidence.contains("kv 0.2.0 (API 3.7.1, level 2)"),
+        "{evidence}"
+    );
+}
+
 fn issued_by(issuer: &str) -> Summary {
     Summary {
         issuer: issuer.into(),

@@ -8,6 +8,8 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use kv_api::kvpb;
+use kv_api::release::FORMAT_LEVEL;
+use kv_base::Fault;
 use kv_state::machine::command;
 use kv_storage::wal;
 use openraft::RaftTypeConfig;
@@ -232,6 +234,7 @@ pub(crate) fn encode(entry: &Entry) -> wal::Entry {
                 .collect(),
             membership: payload.membership.as_ref().map(membership_record),
             incarnation: payload.incarnation,
+            level: 0,
         };
         record.encode_to_vec().into()
     };
@@ -242,7 +245,18 @@ pub(crate) fn encode(entry: &Entry) -> wal::Entry {
     }
 }
 
-/// Decodes a log record.
+/// Fails if an encoded entry needs a newer version. Decoding would silently drop the fields that this one does not know.
+pub fn check_level(data: &[u8]) -> Result<(), Fault> {
+    let level = kvpb::LogEntryLevel::decode(data).map_or(0, |entry| entry.level);
+    if level <= FORMAT_LEVEL {
+        return Ok(());
+    }
+    Err(Fault::Unsupported(format!(
+        "a log entry needs format level {level}, but this version of kv reads levels up to {FORMAT_LEVEL}; upgrade kv"
+    )))
+}
+
+/// Decodes a log record that has passed [`check_level`].
 pub(crate) fn decode(record: &wal::Entry) -> io::Result<Entry> {
     let read = kvpb::LogEntry::decode(record.data.clone())
         .map_err(|error| damaged(format!("log entry {}: {error}", record.index)))?;

@@ -212,7 +212,12 @@ impl Node {
         self.peers().record_round_trip(id, took);
         let now = self.clock().uptime();
         if self.peers().answered(id, pong, now) {
-            info!("peer-id" = peer, "peer became active");
+            info!(
+                "peer-id" = peer,
+                "kv-version" = pong.kv_version,
+                "format-level" = pong.format_level,
+                "peer became active"
+            );
             // Bitnami's start script waits for this line of etcd.
             info!(
                 "remote-peer-id" = peer,

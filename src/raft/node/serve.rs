@@ -18,6 +18,7 @@ use kv_api::kvpb::{
     Append, Forward, Forwarded, Greeting, Introduction, Joined, LogEntry, PeerRequest,
     PeerResponse, Pong, Proposal, Refusal, Renewal, RequestVote, SnapshotPart, TransferReply,
 };
+use kv_api::release::FORMAT_LEVEL;
 use kv_base::Fault;
 use kv_metrics as metrics;
 use kv_runtime::blocking::{blocking, discard};
@@ -151,6 +152,8 @@ impl Node {
         let leader = self.view().leader;
         Pong {
             version: self.0.version.clone(),
+            kv_version: env!("CARGO_PKG_VERSION").into(),
+            format_level: FORMAT_LEVEL,
             marks: self.0.state.hashes.newest(),
             leader: if self.peers().is_connected(leader) {
                 leader
@@ -435,6 +438,7 @@ impl<L: LeaseService> Connection<L> {
     }
 
     async fn append(&self, append: Append) -> Result<Answer, Error> {
+        self.check_levels(&append)?;
         let request = message::read_append(append).map_err(damaged)?;
         // Record the contact before openraft reports the leader, so that a known leader always counts as alive.
         if self.node.vote() <= request.vote {
@@ -454,6 +458,18 @@ impl<L: LeaseService> Connection<L> {
         Ok(Answer::Appended(message::appended(&response)))
     }
 
+    /// Fails if an entry needs a newer version. This member then stops, unless the sender is a former leader.
+    fn check_levels(&self, append: &Append) -> Result<(), Fault> {
+        let mut records = append.entries.iter();
+        let checked = records.try_for_each(|record| entry::check_level(&record.data));
+        if let Err(fault) = &checked
+            && self.node.vote() <= entry::vote_from(&append.vote.unwrap_or_default())
+        {
+            self.node.end(fault);
+        }
+        checked
+    }
+
     async fn vote(&self, request_vote: &RequestVote) -> Result<Answer, Error> {
         let request = message::read_request_vote(request_vote);
         let raft = self.node.raft();
@@ -469,6 +485,7 @@ impl<L: LeaseService> Connection<L> {
     /// Appends another member's proposals, if this member still leads in their term. Responds when they are applied
     /// here, or when their append has failed.
     async fn forward(&self, forward: Forward) -> Result<Answer, Error> {
+        entry::check_level(&forward.entry)?;
         let read = LogEntry::decode(forward.entry.clone());
         let read = read.map_err(|error| damaged(error.into()))?;
         // Every member must be able to apply every log entry, so unknown commands are rejected.

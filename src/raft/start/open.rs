@@ -266,6 +266,7 @@ fn open_wal(
         no_sync: options.no_sync,
         cluster_id: identity.map_or(0, |identity| identity.cluster_id),
         member_id: identity.map_or(0, |identity| identity.member_id),
+        check_entry: entry::check_level,
         ..wal::Options::default()
     };
     let fatal = environment.fatal.clone();

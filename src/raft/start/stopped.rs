@@ -50,7 +50,10 @@ impl StoppedMember {
         }
         let dir = DataDir::open(&RealDisk, path, wal_dir)?;
         pair::check(&RealDisk, &dir)?;
-        let options = wal::Options::default();
+        let options = wal::Options {
+            check_entry: entry::check_level,
+            ..wal::Options::default()
+        };
         let (wal, found) = Wal::open(Arc::new(RealDisk), &dir.wal, options, Box::new(|_| {}))?;
         let last = found.last.max(found.purged);
         Ok(StoppedMember {

@@ -64,6 +64,8 @@ pub struct Options {
     /// The identity that is written to each segment. Opening a log with another identity fails. Zero matches any.
     pub cluster_id: u64,
     pub member_id: u64,
+    /// Gets the data of each entry when the log is opened. Its error fails the open, before any file has changed.
+    pub check_entry: fn(&[u8]) -> Result<()>,
 }
 
 impl Default for Options {
@@ -74,6 +76,7 @@ impl Default for Options {
             no_sync: false,
             cluster_id: 0,
             member_id: 0,
+            check_entry: |_| Ok(()),
         }
     }
 }

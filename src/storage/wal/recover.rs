@@ -222,6 +222,9 @@ fn replay(disk: &dyn Disk, files: &[Segment], options: &Options) -> Result<(Foun
         replay.index.add_file(sequence, &segment.path, bytes);
         let successor = files.get(i + 1).map(|next| &next.header);
         end = scan(disk, segment, successor, &mut |record, location| {
+            if let Record::Entry(entry) = &record {
+                (options.check_entry)(&entry.data)?;
+            }
             replay.apply(record, location, &segment.path)
         })?;
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_api::kvpb::{Attributes, ClusterMemberAttrSetRequest};
-use kv_api::release::VERSION;
+use kv_api::release::{FORMAT_LEVEL, VERSION};
 use kv_base::Uptime;
 use kv_metrics as metrics;
 use kv_raft::Node;
@@ -76,6 +76,7 @@ pub(crate) fn describe(member: &Member, last_repair_ms: Option<i64>) {
     metrics::VERSION.with_label_values(&[VERSION]).set(1);
     let own = env!("CARGO_PKG_VERSION");
     metrics::KV_VERSION.with_label_values(&[own]).set(1);
+    metrics::FORMAT_LEVEL.set(FORMAT_LEVEL.into());
     metrics::GO_VERSION.with_label_values(&["none"]).set(1);
     metrics::SERVER_ID.with_label_values(&[&id]).set(1);
     metrics::QUOTA.set(member.config.quota.reported());
