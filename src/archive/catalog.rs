@@ -148,7 +148,8 @@ impl Chain {
                 let path = format!("{id}/{}", object.name);
                 match from_json(&path, &bucket.get(&path).await?) {
                     Ok(test) => chain.add_test(test),
-                    Err(error) => chain.damage = Some(error.to_string()),
+                    Err(error @ Error::Damaged(_)) => chain.damage = Some(error.to_string()),
+                    Err(error) => return Err(error),
                 }
             }
         }
@@ -358,8 +359,20 @@ fn from_json<T: DeserializeOwned>(path: &str, bytes: &[u8]) -> Result<T> {
     let json = json.ok_or_else(|| Error::damaged(path, "its checksum is wrong"))?;
     if json["format"] != FORMAT {
         return Err(Error::Failed(format!(
-            "{path} has a newer format; use a newer version of kv"
+            "{path} has a newer format; upgrade kv"
         )));
     }
     serde_json::from_value(json).map_err(|error| Error::damaged(path, error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn newer_format_is_not_damage() {
+        let newer = with_checksum(MANIFEST, serde_json::json!({"format": FORMAT + 1}));
+        let read = from_json::<Value>(MANIFEST, &newer);
+        assert!(matches!(read, Err(Error::Failed(text)) if text.ends_with("upgrade kv")));
+    }
 }

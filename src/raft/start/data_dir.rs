@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use kv_base::{Fault, tables};
 use kv_storage::disk::{DirLock, Disk, is_missing};
-use kv_storage::tables::successor;
+use kv_storage::tables::{check_format, successor};
 use tracing::{info, warn};
 
 use crate::log::entry;
@@ -32,6 +32,7 @@ impl DataDir {
     pub(crate) fn open(disk: &dyn Disk, path: &Path, wal: Option<&Path>) -> Result<DataDir, Fault> {
         let (member, wal, snap) = member_dirs(path, wal);
         log_contents(path, &names(disk, path)?);
+        check_format(disk, &snap)?;
         // Create the log's directory first: if that fails, nothing else has been created.
         for dir in [&wal, &member, &snap] {
             disk.create_dir(dir)?;

@@ -324,7 +324,7 @@ impl Machine {
         values: Option<&Values>,
     ) -> Result<Outcome, Fault> {
         let Some(command) = command::of(proposal) else {
-            let reason = "contains an unknown command; use a newer version of kv";
+            let reason = "contains an unknown command; upgrade kv";
             return Err(Fault::Unsupported(format!(
                 "log entry {} {reason}",
                 context.index

@@ -5,6 +5,7 @@
 //! db/00000001.journal   all other tables, and the index of each segment: see journal.rs
 //! db/00000001.spare     a copy of the journal
 //! db/catalog/           sled: the list of these files, with their lengths
+//! db/format             see format.rs
 //! ```
 //!
 //! A commit appends to files or creates new ones, syncs them, and then writes the catalog. It overwrites nothing that
@@ -24,6 +25,7 @@ use bytes::{Buf, BufMut, Bytes};
 use kv_base::Fault;
 use kv_base::tables::{Budget, Pair, Result, Table, View};
 
+use super::format::{self, FORMAT, check_format};
 use super::generation::Generation;
 use super::history::{History, Usage};
 use super::journal;
@@ -39,9 +41,6 @@ const CATALOG: &str = "catalog";
 pub(super) const SEGMENT: &str = "segment";
 pub(super) const JOURNAL: &str = "journal";
 pub(super) const SPARE: &str = "spare";
-
-/// The version of the files' format. It is the first number in the catalog's record.
-const FORMAT: u32 = 1;
 
 /// A segment ends at a sixteenth of all data, but at no more than this. So a disk that is low on space can still rewrite it.
 const MAX_SEGMENT_BYTES: u64 = 32 << 20;
@@ -258,6 +257,7 @@ pub(super) enum Rewrite {
 impl Files {
     /// Opens or creates the tables in `dir`. Changes no existing segment or journal.
     pub(super) fn open(disk: Arc<dyn Disk>, dir: &Path, min_file_bytes: u64) -> Result<Files> {
+        check_format(&*disk, dir)?;
         disk.create_dir(dir)?;
         let path = dir.join(DB);
         if !disk.list(dir)?.contains(&path) {
@@ -465,6 +465,7 @@ fn create(disk: &Arc<dyn Disk>, dir: &Path) -> Result<()> {
     let (disk, path) = (disk.clone(), dir.join(UNFINISHED));
     remove_if_there(&*disk, &path)?;
     disk.create_dir(&path)?;
+    format::write(&*disk, &path)?;
     let directory = Directory { disk, path };
     let stored = Stored {
         id: fastrand::u64(..),
@@ -508,13 +509,8 @@ fn verify<'a>(dir: &Path, record: &'a [u8]) -> Result<&'a [u8]> {
             "the list of files is missing or does not match its checksum",
         ));
     };
-    match u32::from_le_bytes(*format) {
-        FORMAT => Ok(rest),
-        format => Err(Fault::Unsupported(format!(
-            "{} has format {format}, but this version of kv reads only format {FORMAT}; use the version that wrote it",
-            dir.display()
-        ))),
-    }
+    format::check_number(dir, u32::from_le_bytes(*format))?;
+    Ok(rest)
 }
 
 /// Returns the index of each segment, by its number.

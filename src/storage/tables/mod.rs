@@ -5,6 +5,7 @@
 //! A background thread flushes regularly, and rewrites the segments that compactions have left half dead.
 
 mod files;
+mod format;
 mod generation;
 mod history;
 mod journal;
@@ -28,6 +29,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 pub(crate) use self::files::DB;
 pub use self::files::exists;
 use self::files::{Files, Rewrite, Stored};
+pub use self::format::check_format;
 use self::generation::{Change, Generation};
 use self::history::LastBlock;
 pub use self::salvage::{Remains, Salvaged};

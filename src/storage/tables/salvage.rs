@@ -14,7 +14,7 @@ use super::journal::{Rows, intact_start};
 use super::segment::{Key, MAX_DIRECTORY_BYTES, entries, verified_count};
 use crate::bit_flip::{correct_by_syndrome, correct_by_trial};
 use crate::disk::{Disk, RealDisk, read_remains};
-use crate::tables::successor;
+use crate::tables::{format, successor};
 
 /// The files of tables that may be damaged.
 pub struct Remains {
@@ -40,6 +40,9 @@ impl Remains {
     /// Reads the journal of the tables in `dir`.
     pub fn read(dir: &Path) -> Result<Remains> {
         let db = successor::newest_tables(dir);
+        let stated = read_remains(&db.join(format::FILE)).unwrap_or_default();
+        format::check_text(&db, &String::from_utf8_lossy(&stated))?;
+
         let mut journals = files_of(&db, &[JOURNAL, SPARE])?;
         let (mut rows, mut is_journal_whole) = (Rows::default(), false);
         // A crash can leave a new journal without its first commit.

@@ -17,7 +17,7 @@ use crate::tables::{DB, Tables};
 
 /// The name prefix of staging directories.
 const STAGING_PREFIX: &str = "next.";
-const READY: &str = "ready";
+pub(super) const READY: &str = "ready";
 
 /// New tables that are being filled from a snapshot.
 pub struct Successor {

@@ -373,24 +373,32 @@ impl Iterator for Frames {
     }
 }
 
-/// A frame is truncated, has a wrong checksum or cannot be decoded.
+/// Why a frame cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct BadFrame;
+pub(crate) enum BadFrame {
+    /// The frame is truncated, or has a wrong checksum.
+    Damaged,
+    /// The checksum is right, but the kind, the flags or the payload are unknown.
+    Newer,
+}
 
 /// Decodes the frame at the start of `bytes`, after a frame with checksum `chain`. Returns the record and its checksum.
 pub(crate) fn decode_frame(bytes: &Bytes, chain: u32) -> Result<(Record, u32), BadFrame> {
-    let head: &[u8; HEAD] = bytes.first_chunk().ok_or(BadFrame)?;
+    let head: &[u8; HEAD] = bytes.first_chunk().ok_or(BadFrame::Damaged)?;
     let len = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
     let crc = u32::from_le_bytes([head[8], head[9], head[10], head[11]]);
     if bytes.len() < frame_len(len) {
-        return Err(BadFrame);
+        return Err(BadFrame::Damaged);
     }
     let payload = bytes.slice(HEAD..HEAD + len);
     let found = crc32c::crc32c_append(chain, &head[..8]);
     if crc32c::crc32c_append(found, &payload) != crc {
-        return Err(BadFrame);
+        return Err(BadFrame::Damaged);
     }
-    let record = Record::decode(head[4], payload).ok_or(BadFrame)?;
+    if head[5..8] != [0; 3] {
+        return Err(BadFrame::Newer);
+    }
+    let record = Record::decode(head[4], payload).ok_or(BadFrame::Newer)?;
     Ok((record, crc))
 }
 

@@ -29,7 +29,9 @@ use kv_base::tables::Result;
 
 use super::Options;
 use super::index::{Index, SegmentFile, Slot, State};
-use super::record::{Frames, Location, Record, SECTOR, Sector, classify, strip, was_written};
+use super::record::{
+    BadFrame, Frames, Location, Record, SECTOR, Sector, classify, strip, was_written,
+};
 use super::segment::{Active, Header, PAIR, damaged, parse_name};
 use crate::disk::{Disk, File};
 
@@ -338,8 +340,8 @@ fn scan(
         };
         let mut frames = Frames::new(strip(sectors, end.offset), end.offset, end.chain);
         while let Some(frame) = frames.next() {
-            let (record, location) = frame
-                .map_err(|_| damaged(&segment.path, frames.offset(), "crc mismatch in a record"))?;
+            let (record, location) =
+                frame.map_err(|bad| unreadable(&segment.path, frames.offset(), bad))?;
             visit(record, location)?;
         }
         end.last = end.offset;
@@ -351,6 +353,16 @@ fn scan(
         Some(next) if end.group + 1 < next.group => Err(first_bad(segment, &mut window, &end)?),
         Some(_) => Ok(end),
         None => tail(segment, &mut window, end),
+    }
+}
+
+fn unreadable(path: &Path, offset: u64, bad: BadFrame) -> Fault {
+    match bad {
+        BadFrame::Damaged => damaged(path, offset, "crc mismatch in a record"),
+        BadFrame::Newer => Fault::Unsupported(format!(
+            "{} has a record of a newer version at byte {offset}; upgrade kv",
+            path.display()
+        )),
     }
 }
 

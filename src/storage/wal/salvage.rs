@@ -34,6 +34,10 @@ pub fn salvage(dir: &Path, first: u64, scratch: &Path) -> Result<(Vec<Entry>, bo
             _ => {}
         });
         RealDisk.remove(&copy)?;
+        if let Err(Fault::Unsupported(text)) = state {
+            let text = text.replace(&*copy.to_string_lossy(), &path.to_string_lossy());
+            return Err(Fault::Unsupported(text));
+        }
         let last = (first + entries.len() as u64).checked_sub(1);
         is_whole = state.is_ok_and(|state| state.last.map(|last| last.index) == last);
     }

@@ -121,7 +121,7 @@ impl Header {
         let version = u32::from_le_bytes([sector[8], sector[9], sector[10], sector[11]]);
         if version > VERSION {
             return Err(Fault::Unsupported(format!(
-                "{} has format {version}, but this version of kv reads formats up to {VERSION}; use a newer version",
+                "{} has format {version}, but this version of kv reads formats up to {VERSION}; upgrade kv",
                 path.display()
             )));
         }
@@ -399,7 +399,7 @@ mod tests {
                 &ours,
                 &newer[..],
                 format!(
-                    "/w/{ours} has format 2, but this version of kv reads formats up to 1; use a newer version"
+                    "/w/{ours} has format 2, but this version of kv reads formats up to 1; upgrade kv"
                 ),
             ),
             (

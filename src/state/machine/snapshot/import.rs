@@ -128,7 +128,7 @@ impl Import {
         let format = payload.try_get_u32_le().unwrap_or_default();
         if format > FORMAT {
             let text = format!(
-                "the snapshot has format {format}, but this version of kv reads formats up to {FORMAT}; use a newer version"
+                "the snapshot has format {format}, but this version of kv reads formats up to {FORMAT}; upgrade kv"
             );
             return Err(Fault::Unsupported(text));
         }
