@@ -24,6 +24,8 @@ pub struct Options {
     pub initial: InitialFlags,
     /// Removes all other members and continues with this member's data.
     pub force_new_cluster: bool,
+    /// With `force_new_cluster`: continues at a revision that no client has seen, and compacts all earlier ones.
+    pub raise_revision: bool,
     pub rules: MembershipRules,
     /// The etcd version that this member reports to its peers.
     pub version: String,
@@ -59,6 +61,7 @@ impl Default for Options {
             wal_dir: None,
             initial: InitialFlags::default(),
             force_new_cluster: false,
+            raise_revision: false,
             rules: MembershipRules::default(),
             version: String::new(),
             timing: Timing::default(),

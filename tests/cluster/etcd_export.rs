@@ -189,7 +189,7 @@ fn exported(commands: impl IntoIterator<Item = Command>) -> Vec<u8> {
         index: 1,
         ..Context::default()
     };
-    let writes = machine.skip(first, Some(&membership), 0);
+    let writes = machine.skip(first, Some(&membership), 0, 0);
     view.commit(&writes);
     for (index, command) in (2..).zip(commands) {
         let context = Context {

@@ -67,10 +67,15 @@ pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
         .max_by_key(|pair| pair.0)
     {
         let name = cluster.name_of(node);
+        let more_flags = if cluster.runs_kv() {
+            " --raise-revision"
+        } else {
+            ""
+        };
         fix += &format!(
             "\nOnly if they are lost for good, continue with {name}, which is at revision {revision}. The writes that it \
              has not received are lost. Stop it, and copy its data directory. Disable all other members. Then start \
-             it once with --force-new-cluster.\n\
+             it once with --force-new-cluster{more_flags}.\n\
              Restore a backup only if no member is left: that loses all writes since the backup."
         );
     }

@@ -73,6 +73,8 @@ pub(crate) type Answer = (Waiter, Result<Unfilled, Error>);
 /// The work that remains after entries were applied and the store's lock was released.
 #[derive(Default)]
 struct Outcome {
+    /// Set if a recovery has skipped revisions before `changes`. Watchers must not read across that gap.
+    gap: Option<AppliedChange>,
     changes: Vec<AppliedChange>,
     answers: Vec<Answer>,
     out_of_space: Vec<Option<Answer>>,
@@ -214,7 +216,12 @@ impl Applier {
             // Publish the new state only after the waiters of the applied entries were collected. Publishing a new term
             // makes `take_lost` propose again every proposal that still has a waiter from an earlier term, which would
             // apply these proposals twice.
-            let push = |recent_changes: &RecentChanges| recent_changes.push(outcome.changes);
+            let push = |recent_changes: &RecentChanges| {
+                if let Some(gap) = outcome.gap {
+                    recent_changes.restart(gap);
+                }
+                recent_changes.push(outcome.changes)
+            };
             _evicted = outcome.applied.then(|| self.publish(&machine, push));
         }
         for (waiter, result) in outcome.answers {
@@ -291,7 +298,16 @@ impl Applier {
                 let before = membership.as_ref().map(|_| machine.cluster.clone());
                 let record = membership.as_ref().map(entry::membership_record);
                 let number = payload.incarnation;
-                let writes = machine.skip(context, record.as_ref(), number);
+                let writes = machine.skip(context, record.as_ref(), number, payload.revision);
+                if payload.revision != 0 {
+                    outcome.changes.clear();
+                    outcome.gap = Some(AppliedChange {
+                        index: context.index,
+                        revision: machine.store.revision(),
+                        at: context.now,
+                        events: Vec::new(),
+                    });
+                }
                 if let Some(before) = before {
                     self.log_member_changes(&before, &machine.cluster);
                 }

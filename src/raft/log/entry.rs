@@ -146,6 +146,8 @@ pub(crate) struct Payload {
     /// A random number in the first entry of each leader, otherwise 0. The first such number in the log becomes the
     /// cluster's [incarnation](kv_state::cluster::Cluster::incarnation), before any client writes.
     pub(crate) incarnation: u64,
+    /// The revision to which a forced membership raises the store, otherwise 0.
+    pub(crate) revision: i64,
 }
 
 impl Payload {
@@ -235,6 +237,7 @@ pub(crate) fn encode(entry: &Entry) -> wal::Entry {
             membership: payload.membership.as_ref().map(membership_record),
             incarnation: payload.incarnation,
             level: 0,
+            revision: payload.revision,
         };
         record.encode_to_vec().into()
     };
@@ -269,6 +272,7 @@ pub(crate) fn decode(record: &wal::Entry) -> io::Result<Entry> {
         batch: (!proposals.is_empty()).then(|| Batch::new(proposals)),
         membership,
         incarnation: read.incarnation,
+        revision: read.revision,
     };
     Ok(Entry {
         log_id: log_id(record.term, record.index),
@@ -429,6 +433,7 @@ mod tests {
                 batch: Some(Batch::new(vec![put(9, "c")])),
                 membership: Some(membership()),
                 incarnation: 7,
+                revision: 8,
             },
         ];
         for (index, payload) in payloads.into_iter().enumerate() {

@@ -269,10 +269,11 @@ impl Log {
 
     /// Appends a membership with only member `id`, and blocks until it is durable. The entry reuses the term of the
     /// last entry. Call after [`Log::advance_to`], and before openraft starts.
-    pub(crate) fn force_membership(&self, id: u64, peer: Peer) -> Result<(), Fault> {
+    pub(crate) fn force_membership(&self, id: u64, peer: Peer, revision: i64) -> Result<(), Fault> {
         let (last, _) = self.bounds();
         let (term, index) = last.map_or((0, 0), |last| (entry::term(&last), last.index() + 1));
-        let entry = sole_member(entry::log_id(term, index), id, peer)?;
+        let mut entry = sole_member(entry::log_id(term, index), id, peer)?;
+        entry.payload.revision = revision;
         // The channel needs no limit, because the callback runs once.
         let (done, written) = std::sync::mpsc::channel();
         let done = Box::new(move |result: Result<(), Arc<Fault>>| {

@@ -364,7 +364,7 @@ async fn forced_membership_follows_the_last_applied_entry() {
         (log_id(2, 50), log_id(2, 51)),
     ] {
         store.log.advance_to(applied);
-        let forced = store.log.force_membership(1, Peer::default());
+        let forced = store.log.force_membership(1, Peer::default(), 0);
         forced.expect("no disk error");
         assert_eq!(store.log.bounds().0, Some(expected));
     }

@@ -150,7 +150,11 @@ async fn open_storage(
     if options.force_new_cluster && opened.dir.has_log {
         let timeout = 2 * options.timing.election;
         opened.check_others(&environment.connect, timeout).await?;
-        let forcing = blocking(move || opened.force_sole_member().map(|()| opened));
+        let now_ms = environment.clock.wall_ms();
+        let revision = options
+            .raise_revision
+            .then(|| opened.unused_revision(now_ms));
+        let forcing = blocking(move || opened.force_sole_member(revision).map(|()| opened));
         opened = forcing.await?;
     }
     opened.found_alone()?;

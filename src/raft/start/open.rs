@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kv_api::kvpb::ReadIndex;
 use kv_base::{Fault, LocalCause, Reason};
-use kv_state::machine::Machine;
+use kv_state::machine::{Machine, founding};
 use kv_storage::disk::Disk;
 use kv_storage::tables::Tables;
 use kv_storage::tables::successor;
@@ -169,7 +169,7 @@ impl Opened {
     ///
     /// This entry reuses the last term, so another member may have a different entry with the same term and index. The
     /// logs never conflict: the entry also gives the cluster a new incarnation, and the former members are rejected.
-    pub(crate) fn force_sole_member(&mut self) -> Result<(), Fault> {
+    pub(crate) fn force_sole_member(&mut self, revision: Option<i64>) -> Result<(), Fault> {
         let own = self.identity.member_id;
         let mut peer = self.members()?.remove(&own).ok_or_else(|| {
             Fault::WrongFiles(
@@ -186,7 +186,19 @@ impl Opened {
             "commit-index" = self.log.last_index(),
             "forcing restart member"
         );
-        self.log.force_membership(own, peer)
+        if revision.is_none() {
+            warn!(
+                "if this member lacks writes of the others, their revisions are used again, and a resumed watch silently \
+                 misses changes. Restart the clients that watch or cache keys, or add --raise-revision"
+            );
+        }
+        self.log.force_membership(own, peer, revision.unwrap_or(0))
+    }
+
+    /// Returns a revision that no client of the former members has seen.
+    pub(crate) fn unused_revision(&self, now_ms: i64) -> i64 {
+        let applied = self.state.machine.read().store.revision();
+        founding::unused_revision(applied, now_ms)
     }
 }
 

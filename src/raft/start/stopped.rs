@@ -149,7 +149,12 @@ pub fn apply_entry(
     };
     let Some(batch) = &payload.batch else {
         let membership = payload.membership.as_ref().map(entry::membership_record);
-        return Ok(machine.skip(context, membership.as_ref(), payload.incarnation));
+        return Ok(machine.skip(
+            context,
+            membership.as_ref(),
+            payload.incarnation,
+            payload.revision,
+        ));
     };
     let values = machine
         .values(batch.proposals())

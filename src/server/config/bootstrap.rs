@@ -122,6 +122,7 @@ mod tests {
     fn join_needs_a_name_and_excludes_other_ways_to_start() {
         for (line, reason) in [
             ("--join=a", "--join needs --name"),
+            ("--raise-revision", "needs --force-new-cluster"),
             ("--name=b --recover", "need --join"),
             ("--name=b --join=a --recover --init", "exclude --init"),
             ("--name=b --join=a --recover-from=f --wal-dir=w", "excludes"),

@@ -75,6 +75,11 @@ fn bootstrap(typed: &FlagValues) -> Result<(), String> {
     if typed.init && (typed.join.is_empty() || typed.force_new_cluster) {
         return Err("--init needs --join with the addresses of all members, and excludes --force-new-cluster".into());
     }
+    if typed.raise_revision && !typed.force_new_cluster {
+        return Err(
+            "--raise-revision needs --force-new-cluster; after the recovery, remove both".into(),
+        );
+    }
     let restores = !typed.recover_from.is_empty();
     if (typed.recover || restores) && (typed.join.is_empty() || typed.init) {
         return Err("--recover and --recover-from need --join with the addresses of all members, and exclude --init".into());

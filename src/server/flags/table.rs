@@ -135,7 +135,7 @@ flags! {
     advertise_client: Vec<Url> = "advertise-client-urls", Urls, "http://localhost:2379", Full, CLUSTERING, "Client URLs of this member, as clients and other members reach it.";
     join: String = "join", Text, "", Full, CLUSTERING, "The members of the cluster, as peer URLs or host[:port],… Use the same list on all machines. A member without data waits for their cluster, and joins it. It replaces a dead member with its --name.";
     init: bool = "init", Bool, "false", Full, CLUSTERING, "Create the cluster of --join, and exit. Run it once, on one machine. It also works beside --config-file.";
-    recover: bool = "recover", Bool, "false", Full, CLUSTERING, "Remove all other members, and exit. Each other address of --join must answer that it has no data. It also works beside --config-file, and while the member runs.";
+    recover: bool = "recover", Bool, "false", Full, CLUSTERING, "Remove all other members, raise the revision as --raise-revision does, and exit. Each other address of --join must answer that it has no data. It also works beside --config-file, and while the member runs.";
     recover_from: String = "recover-from", Text, "", Full, CLUSTERING, "Like --recover, for a member without data: restore this snapshot in kv's format, with a revision that no client has seen.";
     discovery_url: String = "discovery", Text, "", Full, CLUSTERING, "Discovery URL: a directory in the v2 API of another cluster, where new members register.";
     discovery_proxy: String = "discovery-proxy", Text, "", Full, CLUSTERING, "HTTP proxy for requests to the discovery URL.";
@@ -239,6 +239,7 @@ flags! {
     checkpoint_records: u64 = "index-checkpoint-records", Uint, "50000", Full, STORAGE, "Minimum number of new records before the key index is saved again. A restart reads only the records after that.";
 
     force_new_cluster: bool = "force-new-cluster", Bool, "false", Full, UNSAFE, "Remove all other members and continue as a cluster of one.";
+    raise_revision: bool = "raise-revision", Bool, "false", Full, UNSAFE, "With --force-new-cluster: continue at a revision that no client has seen, and compact the history. Watchers then notice lost writes.";
     unsafe_no_fsync: bool = "unsafe-no-fsync", Bool, "false", Full, UNSAFE, "Do not sync the log to disk. A power failure then loses data.";
 
     client_cert_allowed_cn: Vec<String> = "client-cert-allowed-cn", List, "", InFiles, SECURITY, "";

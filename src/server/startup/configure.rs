@@ -64,6 +64,7 @@ pub(crate) fn configure(
             // These are commands for one start, so they do not belong in the file. etcd ignores the last one, and an
             // old service may still have it.
             file.init |= typed.init;
+            file.raise_revision |= typed.raise_revision;
             (file.recover, file.recover_from) = (typed.recover, typed.recover_from);
             file.force_new_cluster |= typed.force_new_cluster && voice != Voice::Etcd;
             file

@@ -397,6 +397,7 @@ fn raft_options(config: &Config, initial: kv_raft::InitialFlags) -> kv_raft::Opt
         warn_apply: config.warn_apply,
         initial,
         force_new_cluster: config.force_new_cluster,
+        raise_revision: config.raise_revision,
         rules: kv_raft::MembershipRules {
             strict: config.strict_reconfig,
             max_learners: config.max_learners,

@@ -87,7 +87,10 @@ async fn check_empty(tls: &Tls, url: &Url) -> Result<(), Fault> {
 
 async fn remove_others(config: &Config, tls: &Tls) -> Result<(), Fault> {
     let mut options = raft_options(config, InitialFlags::default());
-    (options.force_new_cluster, options.initial.state) = (true, InitialState::Existing(None));
+    options.initial.state = InitialState::Existing(None);
+    options.force_new_cluster = true;
+    options.raise_revision = true;
+
     let node = kv_raft::repair::start(options, environment(tls)).await?;
     let is_durable = node.founded().await.then_some(());
     node.shutdown().await;

@@ -8,7 +8,7 @@
 //! - Entries are applied without gaps, and their terms never decrease.
 //! - A rejected command changes nothing and reads nothing.
 //! - The revision advances if and only if a command has events, unless the command copies another cluster (`follow.rs`).
-//!   It advances by one, except that each expired lease takes its own revision.
+//!   It advances by one, except that each expired lease takes its own revision. A recovery can raise it too.
 //! - Every key that is attached to a lease exists.
 //! - An entry writes only replicated tables, so its hash is the same on all members.
 
@@ -223,12 +223,14 @@ impl Machine {
     /// Applies an entry without proposals: the first entry of a leader, or a membership change.
     ///
     /// Each leader proposes an `incarnation` for the cluster, and the first one is kept. Only an entry with a
-    /// membership replaces the incarnation, because `--force-new-cluster` starts another cluster.
+    /// membership replaces the incarnation, because `--force-new-cluster` starts another cluster. Such an entry
+    /// can also raise the store to a `revision`.
     pub fn skip(
         &mut self,
         context: Context,
         membership: Option<&Membership>,
         incarnation: u64,
+        revision: i64,
     ) -> Batch {
         self.step(context);
         let mut batch = Batch::default();
@@ -241,6 +243,7 @@ impl Machine {
             self.cluster_mut()
                 .set_incarnation(&mut batch, incarnation, replaces);
         }
+        self.store.raise_revision(&mut batch, revision);
         self.seal(batch, context)
     }
 

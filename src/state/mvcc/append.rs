@@ -57,6 +57,16 @@ impl Store {
         Ok(())
     }
 
+    /// Continues at `revision`, and compacts all earlier ones. Changes nothing if that would not raise the revision.
+    pub(crate) fn raise_revision(&mut self, batch: &mut Batch, revision: i64) {
+        if revision <= self.revision || revision > MAX_REVISION {
+            return;
+        }
+        self.revision = revision;
+        let compacted = self.compact(batch, revision);
+        compacted.expect("it is the revision, and after the last compaction");
+    }
+
     fn check_append(&self, changes: &FollowChanges) -> Option<()> {
         let mut newest: HashMap<&[u8], Version> = HashMap::new();
         let mut last = Revision {

@@ -112,7 +112,7 @@ impl Member {
 
     fn skip(&mut self, membership: Option<&Membership>) {
         let context = self.context();
-        let writes = self.machine.skip(context, membership, 0);
+        let writes = self.machine.skip(context, membership, 0, 0);
         self.engine.commit(&writes);
     }
 
@@ -1379,7 +1379,7 @@ fn imported(password: &str, commands: Vec<Command>) -> Member {
     let outcomes = member.apply(&Vec::from_iter(all.map(proposal)));
     assert!(outcomes.iter().all(|outcome| outcome.reply.is_ok()));
     let context = member.context();
-    let writes = member.machine.skip(context, None, 7);
+    let writes = member.machine.skip(context, None, 7, 0);
     member.engine.commit(&writes);
     member
 }
