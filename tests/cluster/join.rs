@@ -60,7 +60,7 @@ fn peer_urls(servers: &[Server]) -> String {
     Vec::from_iter(servers.iter().map(Server::peer_url)).join(",")
 }
 
-/// Waits until `joiner` votes. The API shows a joiner as a voter from the start, but only a real voter can lead.
+/// Waits until `joiner` votes. Only a voter can lead.
 async fn until_voter(servers: &[Server], joiner: &Server) {
     let target_id = eventually("an ID", async || member_id(joiner).await).await;
     eventually("the joiner leads", async || {

@@ -47,7 +47,8 @@ pub(crate) fn never_started(cluster: &Cluster) -> Vec<Finding> {
                 member.peer_urls.join(", ")
             ),
             format!(
-                "Check that it runs the same program as the others: etcd and kv cannot form one cluster. \
+                "If it runs, read its log. \
+                 Check that it runs the same program as the others: etcd and kv cannot form one cluster. \
                  Start it with --initial-cluster-state=existing, or remove it:  kv member remove {:x}",
                 member.id
             ),
@@ -77,18 +78,19 @@ pub(crate) fn same_name(cluster: &Cluster) -> Vec<Finding> {
 pub(crate) fn learner(cluster: &Cluster) -> Vec<Finding> {
     let learners = cluster.members.iter().filter(|member| member.is_learner);
     let report = |member: &Member| {
+        let promote = "When it has received all data:  kv member promote";
+        let fix = if member.name.is_empty() {
+            format!("{promote} {:x}", member.id)
+        } else if member.client_urls.is_empty() {
+            "It is still joining. If this stays, read its log: its disk may be nearly full.".into()
+        } else {
+            format!("{promote} {}", member.name)
+        };
         finding(
             Level::Note,
             format!("{} is a learner: it has no vote", cluster.name(member.id)),
             format!("its ID is {:x}", member.id),
-            format!(
-                "When it has received all data:  kv member promote {}",
-                if member.name.is_empty() {
-                    format!("{:x}", member.id)
-                } else {
-                    member.name.clone()
-                }
-            ),
+            fix,
         )
     };
     learners.map(report).collect()

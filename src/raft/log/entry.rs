@@ -68,8 +68,7 @@ pub(crate) struct Peer {
     pub(crate) peer_urls: Vec<String>,
     /// The name of an initial member, or of one that `--join` has added. Any other member publishes its name instead.
     pub(crate) name: String,
-    /// True if the member was added as a voter. It is a Raft learner until it has caught up, but the API shows it as a
-    /// voter at once.
+    /// True if the member was added as a voter. It is a Raft learner until it has caught up.
     pub(crate) joins: bool,
 }
 

@@ -160,9 +160,8 @@ impl MemberChanges {
             return;
         };
         let ((_, effective), now) = (node.effective(), node.clock().uptime());
-        let abandoned = effective.nodes().find(|(id, peer)| {
-            let is_joiner = peer.joins && !peer.name.is_empty() && !node.has_vote(**id);
-            is_joiner && node.peers().silence(**id, now) >= ABANDONED_AFTER
+        let abandoned = effective.nodes().find(|(id, _)| {
+            node.is_joining(**id) && node.peers().silence(**id, now) >= ABANDONED_AFTER
         });
         let Some((&id, peer)) = abandoned else {
             return;

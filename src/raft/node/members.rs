@@ -1,7 +1,8 @@
 //! Membership changes. The leader checks them and appends them to the log, one at a time.
 //!
 //! A new voter starts as a Raft learner, and is promoted once it has caught up. So the quorum never depends on a member
-//! that was not started. The API shows it as a voter from the beginning.
+//! that was not started. After `member add`, the API shows it as an unstarted voter, as in etcd. After `--join`, it shows
+//! a learner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -126,13 +126,27 @@ impl Node {
         self.0.raft.voter_ids().any(|voter| voter == id)
     }
 
+    /// Returns true if `--join` has added the member, and the leader has not promoted it yet.
+    pub fn is_joining(&self, id: u64) -> bool {
+        let (_, effective) = self.effective();
+        let peer = effective.get_node(&id);
+        let has_asked = peer.is_some_and(|peer| peer.joins && !peer.name.is_empty());
+        has_asked && !self.has_vote(id)
+    }
+
     /// Returns once this member is a voter, or is known to be a learner. A member that was added, or that replaces
     /// another one, becomes a voter when it has caught up.
     pub async fn settled(&self) {
         let own = self.0.identity.member_id;
         let mut metrics = self.0.raft.metrics();
+        let mut applied = self.applied();
         while !self.has_vote(own) && !self.is_learner() {
-            if metrics.changed().await.is_err() {
+            let is_stopped = tokio::select! {
+                biased;
+                changed = metrics.changed() => changed.is_err(),
+                changed = applied.changed() => changed.is_err(),
+            };
+            if is_stopped {
                 return;
             }
         }

@@ -27,6 +27,15 @@ fn trim(urls: &mut [String]) {
     }
 }
 
+/// Lists the members. A joiner has a name from the beginning, so it would look like a started voter.
+fn members(call: &Call) -> Vec<Member> {
+    let mut members = call.member.admin.members();
+    for member in &mut members {
+        member.is_learner |= call.member.node.is_joining(member.id);
+    }
+    members
+}
+
 /// Changes the membership and returns the new member list. The permission is checked only here, not at apply.
 async fn change(call: &Call, change: Change, new_id: u64) -> Result<Vec<Member>> {
     call.member.store.require_root(&call.who).await?;
@@ -40,7 +49,7 @@ async fn change(call: &Call, change: Change, new_id: u64) -> Result<Vec<Member>>
         ..MemberChange::default()
     };
     call.member.node.change_members(change).await?;
-    let mut members = call.member.admin.members();
+    let mut members = members(call);
     // A member that has removed itself is still in its own member list, so filter it out.
     members.retain(|member| Some(member.id) != removed);
     Ok(members)
@@ -86,7 +95,7 @@ pub(crate) async fn list(call: &Call, request: MemberListRequest) -> Result<Memb
     if request.linearizable {
         call.member.node.read_index().await?;
     }
-    let members = call.member.admin.members();
+    let members = members(call);
     let header = Some(call.member.header_at(0));
     Ok(MemberListResponse { header, members })
 }

@@ -33,8 +33,8 @@ const PEER_DRAIN: Duration = Duration::from_secs(1);
 const TASK_DRAIN: Duration = Duration::from_secs(2);
 /// Timeout for the leadership transfer at shutdown.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a starting member waits until it may vote in Raft elections. After this time, it serves clients anyway.
-const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval between warnings while a starting member waits for its vote.
+const VOTE_WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A member with its listeners and background tasks. Dropping it aborts them.
 pub(crate) struct Running {
@@ -161,11 +161,10 @@ impl Running {
         let ready = async {
             corruption::check_at_start(&member).await?;
             monitor::defragment_at_start(&member).await;
+            // A published member is listed as started. Publishing also applies the log, which may take the vote again.
+            self.wait_for_vote().await;
             monitor::publish(&member).await;
-            let settled = tokio::time::timeout(VOTE_TIMEOUT, self.node.settled());
-            if settled.await.is_err() {
-                warn!("this member cannot vote yet; accepting clients anyway");
-            }
+            self.wait_for_vote().await;
             // Expire leases only while clients can renew them: from now until the shutdown begins.
             self.member.store.restart_leases();
             let leases = leases::run(member.clone(), member.stop.clone());
@@ -175,6 +174,24 @@ impl Running {
         tokio::select! {
             ready = ready => ready,
             fault = self.failed() => Err(fault),
+        }
+    }
+
+    async fn wait_for_vote(&self) {
+        let node = &self.node;
+        while tokio::time::timeout(VOTE_WARN_INTERVAL, node.settled())
+            .await
+            .is_err()
+        {
+            let reason = if node.is_disk_low() {
+                "its disk is nearly full; delete other files or enlarge the disk"
+            } else {
+                "it has not caught up with a leader"
+            };
+            warn!(
+                reason,
+                "this member has no vote yet, and accepts no clients"
+            );
         }
     }
 
