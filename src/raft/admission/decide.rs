@@ -1,7 +1,7 @@
 //! Found, join, wait, replace or stop? [`decide`] answers from the disk, the flags and the peers' last answer.
 //!
 //! Invariants, which `tests.rs` checks for all inputs:
-//! - Only a member without files founds a cluster, and never with `--join` alone.
+//! - Only a member without log entries founds a cluster, and never with `--join` alone.
 //! - Files that must not be used are never opened. They stay until the leader has admitted a replacement.
 //!
 //! Nothing here reads a file, a socket or a clock. docs/internals/start.md has the same rules as a table.
@@ -16,7 +16,8 @@ pub(super) const OTHER_TOKEN: &str = "cluster ID mismatch: a running cluster was
     or --initial-cluster, so this member does not join it. If this member belongs to that cluster, correct these flags, \
     or start it with --initial-cluster-state=existing and an empty data directory";
 
-const HAS_DATA: &str = "--init: the data directory already has a member; start it without --init";
+pub(super) const HAS_DATA: &str = "--init: the data directory already has a member; start it without --init. If its \
+    cluster is no longer needed, move the directory away first";
 
 const NO_OTHERS: &str = "no other member is known. To get the data of other members, start this member with --join, or with an \
     --initial-cluster that lists them. To keep its own data instead, stop them, and start it once with --force-new-cluster";
@@ -119,6 +120,8 @@ pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
     use Mode::*;
     use Reply::*;
     match (files, flags.mode, reply) {
+        // An earlier `--init` was interrupted.
+        (EmptyLog(own), Init, reply) if own.is_sole_founder() => decide(Empty, flags, reply),
         (Empty, Init, NotAsked) => Ask(Question::Clusters),
         (Empty, Init, NoCluster(_)) => Found,
         (Empty, Init, Clusters(found)) => Stop(reason!(

@@ -21,11 +21,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 
 pub(crate) use self::decide::Files;
-use self::decide::{Action, Flags, OTHER_TOKEN, Question, combine, decide};
+use self::decide::{Action, Flags, HAS_DATA, OTHER_TOKEN, Question, combine, decide};
 pub use self::decide::{Mode, Reply};
 pub use self::newcomer::Newcomer;
 use self::newcomer::{LOG_INTERVAL, MAX_PAUSE, MIN_PAUSE, wait_for_disk};
 use self::repair::Repair;
+use crate::initial::Plan;
+use crate::node::Unstarted;
 use crate::{Environment, Identity, InitialCluster, InitialFlags, InitialState, Node, Options};
 
 /// etcd's message to a removed member.
@@ -307,8 +309,21 @@ pub async fn initialize(mut options: Options, environment: Environment) -> Resul
         .map(|url| format!("{}={url}", initial.name));
     initial.cluster = InitialCluster::parse(&Vec::from_iter(urls).join(","));
     // The IDs follow from the token. A second cluster at the same address must get other ones.
-    (initial.state, initial.token) = (InitialState::New, fastrand::u64(..).to_string());
-    let node = Node::start(options, environment).await?;
+    initial.token = fastrand::u64(..).to_string();
+    let plan = initial.founders()?;
+    initial.state = InitialState::Existing(Some(plan.identity));
+
+    let mut unstarted = Unstarted::open(options, environment).await?;
+    if unstarted.opened.log.bounds().0.is_some() {
+        return Err(Fault::CannotJoin(HAS_DATA.into()));
+    }
+    // The empty log of an interrupted `--init` keeps its IDs.
+    let identity = unstarted.opened.identity;
+    let peers = plan.members.into_values();
+    let members = peers.map(|peer| (identity.member_id, peer)).collect();
+    unstarted.opened.plan = Some(Plan { identity, members });
+
+    let node = unstarted.start().await?;
     let founded = node.founded().await.then(|| node.identity());
     node.shutdown().await;
     founded.ok_or_else(|| Fault::Stopped("--init: cannot write the log".into()))

@@ -156,6 +156,19 @@ fn no_answer_founds_a_cluster_with_join_or_over_files() {
 }
 
 #[test]
+fn interrupted_init_is_repeated_like_the_first_one() {
+    let founder = Identity {
+        cluster_id: kv_state::cluster::cluster_id(&[OWN.member_id]),
+        ..OWN
+    };
+    let init = select(&flags(), "init")[0];
+    each(["empty", "init", "any"], |_, _, reply, first| {
+        let repeated = decide(Files::EmptyLog(founder), init, reply.clone());
+        assert_eq!(name(repeated), first, "{reply:?}");
+    });
+}
+
+#[test]
 fn no_answer_opens_unusable_files() {
     each(
         ["damaged, outdated, replaced, failing", "any", "any"],

@@ -134,45 +134,69 @@ fn introducer(state: Arc<State>) -> Introducer {
     })
 }
 
-/// Opens the member's storage on a blocking thread, and applies `--force-new-cluster`. `options` and `environment` move
-/// to that thread, and are returned with the storage.
-async fn open_storage(
+/// A member whose files are open, and still unchanged.
+pub(crate) struct Unstarted {
+    config: Config,
     options: Options,
     environment: Environment,
-) -> Result<(Options, Environment, Opened), Fault> {
-    // Opening a large store takes long, and must not block probes or signal handling.
-    let opening = blocking(move || {
-        let opened = Opened::open(&options, &environment)?;
-        Ok::<_, Fault>((options, environment, opened))
-    });
-    let (options, environment, mut opened) = opening.await?;
-    // As in etcd, the flag has no effect on a member without a log.
-    if options.force_new_cluster && opened.dir.has_log {
-        let timeout = 2 * options.timing.election;
-        opened.check_others(&environment.connect, timeout).await?;
-        let now_ms = environment.clock.wall_ms();
-        let revision = options
-            .raise_revision
-            .then(|| opened.unused_revision(now_ms));
-        let forcing = blocking(move || opened.force_sole_member(revision).map(|()| opened));
-        opened = forcing.await?;
+    pub(crate) opened: Opened,
+}
+
+impl Unstarted {
+    pub(crate) async fn open(
+        options: Options,
+        environment: Environment,
+    ) -> Result<Unstarted, Fault> {
+        let config = config::config(&options.timing)?;
+        // Opening a large store takes long, and must not block probes or signal handling.
+        let opening = blocking(move || {
+            let opened = Opened::open(&options, &environment)?;
+            Ok(Unstarted {
+                config,
+                options,
+                environment,
+                opened,
+            })
+        });
+        opening.await
     }
-    opened.found_alone()?;
-    opened.log.forget_leader();
-    Ok((options, environment, opened))
+
+    pub(crate) fn start(self) -> Boxed<Result<Node, Fault>> {
+        // Without the box, each crate that awaits this future would compile all of openraft again.
+        Box::pin(Node::run_opened(self))
+    }
 }
 
 impl Node {
     /// Starts the member that `options` describes, or the one that its data directory holds.
     pub fn start(options: Options, environment: Environment) -> Boxed<Result<Node, Fault>> {
-        // Without the box, each crate that awaits this future would compile all of openraft again.
-        Box::pin(Node::open_and_run(options, environment))
+        Box::pin(async { Unstarted::open(options, environment).await?.start().await })
     }
 
-    async fn open_and_run(options: Options, environment: Environment) -> Result<Node, Fault> {
-        let config = config::config(&options.timing)?;
+    async fn run_opened(unstarted: Unstarted) -> Result<Node, Fault> {
+        let Unstarted {
+            config,
+            options,
+            environment,
+            mut opened,
+        } = unstarted;
         let is_forced = options.force_new_cluster;
-        let (options, environment, opened) = open_storage(options, environment).await?;
+
+        // As in etcd, the flag has no effect on a member without a log.
+        if is_forced && opened.dir.has_log {
+            let timeout = 2 * options.timing.election;
+            opened.check_others(&environment.connect, timeout).await?;
+
+            let now_ms = environment.clock.wall_ms();
+            let revision = options
+                .raise_revision
+                .then(|| opened.unused_revision(now_ms));
+            let forcing = blocking(move || opened.force_sole_member(revision).map(|()| opened));
+            opened = forcing.await?;
+        }
+        opened.found_alone()?;
+        opened.log.forget_leader();
+
         let node = Node::assemble(config, options, environment, opened).await?;
         if is_forced {
             // Wait until the membership of `--force-new-cluster` is applied. Only then are the former members rejected.

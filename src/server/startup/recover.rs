@@ -44,7 +44,9 @@ pub(super) async fn run(config: &Config) -> Result<(), Fault> {
         return refuse("this member has no data; choose another member, or restore a backup");
     }
     if !config.recover && (!is_blank || config.etcd_dirs.is_some()) {
-        return refuse("this member has data; if that data is not needed, move it away first");
+        return refuse(
+            "this member has data; start it without --recover-from. If that data is not needed, move it away first",
+        );
     }
     let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
     for url in member_list::others(config) {
