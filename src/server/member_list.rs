@@ -1,7 +1,8 @@
 //! Fetches the member lists of other members, and finds this member in them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_ok;
@@ -14,6 +15,7 @@ use kv_net::{Dialer, Page, Url, tls};
 use kv_raft::Identity;
 use kv_raft::admission::{KnownMember, Reply, Roster};
 use kv_runtime::blocking::blocking;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tracing::warn;
 
@@ -30,6 +32,29 @@ const NOT_LISTED: &str =
     "no member of the cluster has this member's peer URLs; check --initial-advertise-peer-urls";
 
 pub(crate) type Members = BTreeMap<String, Vec<Url>>;
+
+/// How many addresses of callers are kept. That is enough for all members of a large cluster.
+const MAX_CALLERS: usize = 16;
+
+/// The peer URLs of the unknown members that have connected last. They prove nothing: they are only addresses to ask.
+#[derive(Clone, Default)]
+pub(crate) struct Callers(Arc<Mutex<VecDeque<Url>>>);
+
+impl Callers {
+    pub(crate) fn note(&self, urls: Vec<Url>) {
+        let mut known = self.0.lock();
+        for url in urls {
+            if !known.contains(&url) {
+                known.push_front(url);
+                known.truncate(MAX_CALLERS);
+            }
+        }
+    }
+
+    pub(crate) fn urls(&self) -> Vec<Url> {
+        self.0.lock().clone().into()
+    }
+}
 
 /// Resolves a host name to an address. May block.
 type Resolve = fn(&str) -> Option<String>;
@@ -96,10 +121,13 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
         client_urls: row.client_urls,
         ..Member::default()
     });
+    let leader = peer_dialer::read_id(&page.headers, peer_dialer::LEADER);
     Reply::Clusters(vec![Roster {
         cluster_id: list.cluster_id,
         incarnation,
         members: members.collect(),
+        removed: list.removed,
+        has_leader: leader.is_some_and(|id| id != 0),
     }])
 }
 

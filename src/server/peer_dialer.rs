@@ -31,6 +31,8 @@ pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 pub(crate) const REMOVED: HeaderName = HeaderName::from_static("x-kv-removed");
 /// In the same response: the number that distinguishes clusters with one ID.
 pub(crate) const INCARNATION: HeaderName = HeaderName::from_static("x-kv-incarnation");
+/// In the same response: the ID of the leader, or 0 if none is known to be alive.
+pub(crate) const LEADER: HeaderName = HeaderName::from_static("x-kv-leader");
 
 /// Timeout for connecting to another member. It allows for one lost SYN, which the kernel resends after one second.
 pub(super) const CONNECT_LIMIT: Duration = Duration::from_secs(2);

@@ -443,7 +443,7 @@ async fn no_loss_of_disks_creates_a_second_cluster() {
 
 #[tokio::test]
 #[ignore = "full set: slow"]
-async fn stale_join_does_not_prevent_a_repair() {
+async fn stale_join_allows_a_repair_but_no_new_member() {
     let dir = TempDir::new("join-stale");
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);
     let revision = eventually("a put", async || put(&servers[0], "key").await).await;
@@ -460,6 +460,17 @@ async fn stale_join_does_not_prevent_a_repair() {
     servers[2].stop();
     fs::remove_dir_all(servers[2].data_dir()).expect("a directory");
     servers[2].add_flag("--wait-for-disk=0s".into());
+
+    // Without files, it could be a new machine at a reused address. It only names the cluster that calls it.
+    let caller = servers[0].peer_url();
+    servers[2].spawn();
+    servers[2]
+        .logged(&format!("{caller} calls this address"))
+        .await;
+    servers[2].kill();
+    assert!(!servers[2].data_dir().exists());
+
+    set_join(&mut servers[2], &caller);
     servers[2].restart();
     same_everywhere(&servers, revision).await;
 }

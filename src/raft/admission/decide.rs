@@ -22,6 +22,10 @@ pub(super) const HAS_DATA: &str = "--init: the data directory already has a memb
 const NO_OTHERS: &str = "no other member is known. To get the data of other members, start this member with --join, or with an \
     --initial-cluster that lists them. To keep its own data instead, stop them, and start it once with --force-new-cluster";
 
+pub(super) const CHOOSE_HISTORY: &str = "To join the others, move the data directory away, and start this member with \
+    --join, or with an --initial-cluster that lists them. To keep its own data instead, stop them, and start it once with \
+    --force-new-cluster";
+
 /// What the member's directories contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Files {
@@ -29,8 +33,8 @@ pub(crate) enum Files {
     /// The log of a member that was admitted with this identity, but has received nothing. It does not list the others.
     EmptyLog(Identity),
     Data,
-    /// Data that is open, and lists no other member.
-    LoneData,
+    /// The data of a second cluster, with the only copy of its writes.
+    Diverged,
     Damaged,
     /// Data that lacks votes or entries which the member has acknowledged.
     Outdated,
@@ -133,12 +137,8 @@ pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
         )),
         (_, Init, _) => Stop(HAS_DATA.into()),
 
-        (LoneData, Join, Clusters(found)) => Stop(reason!(
-            "this member is a cluster of its own, but --join leads to another one ({}). Its files are kept, and have the \
-             only copy of its writes. To join that cluster, move the data directory away. Otherwise correct --join",
-            describe(&found)
-        )),
-        (Data | LoneData, _, _) => Resume,
+        (Data, _, _) => Resume,
+        (Diverged, _, _) => Stop(CHOOSE_HISTORY.into()),
         (FailingDisk, _, _) => {
             Stop("it was repaired less than an hour ago, so its disk may be failing".into())
         }
@@ -219,7 +219,7 @@ pub(super) fn combine(replies: Vec<Reply>) -> Reply {
     Reply::Clusters(clusters)
 }
 
-fn describe(clusters: &[Roster]) -> String {
+pub(super) fn describe(clusters: &[Roster]) -> String {
     let texts = clusters.iter().map(|roster| {
         let urls = roster
             .members

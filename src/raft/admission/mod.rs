@@ -2,8 +2,12 @@
 //!
 //! [`decide()`] has the rules. This file gives it the facts, and does what it says. [`newcomer`] has the
 //! requests to the other members, and `node/joins.rs` the leader's side of `--join`.
+//!
+//! Once the data is open, `judge.rs` has the rules, and `guards.rs` gives them the facts.
 
 mod decide;
+mod guards;
+mod judge;
 pub(crate) mod newcomer;
 pub mod repair;
 #[cfg(test)]
@@ -23,12 +27,13 @@ use tracing::{info, warn};
 pub(crate) use self::decide::Files;
 use self::decide::{Action, Flags, HAS_DATA, OTHER_TOKEN, Question, combine, decide};
 pub use self::decide::{Mode, Reply};
+pub use self::judge::Standing;
 pub use self::newcomer::Newcomer;
 use self::newcomer::{LOG_INTERVAL, MAX_PAUSE, MIN_PAUSE, wait_for_disk};
 use self::repair::Repair;
 use crate::initial::Plan;
 use crate::node::Unstarted;
-use crate::{Environment, Identity, InitialCluster, InitialFlags, InitialState, Node, Options};
+use crate::{Environment, Identity, InitialCluster, InitialFlags, InitialState, Options};
 
 /// etcd's message to a removed member.
 pub(crate) const REMOVED: &str = "the member has been permanently removed from the cluster";
@@ -52,11 +57,14 @@ pub trait PeerPort: Sync {
 }
 
 /// A running cluster, as its members describe it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Roster {
     pub cluster_id: u64,
     pub incarnation: u64,
     pub members: Vec<Member>,
+    pub removed: Vec<u64>,
+    /// True if the responding member knows a leader that is alive.
+    pub has_leader: bool,
 }
 
 /// This member's identity and the membership, as reported by the other members.
@@ -327,31 +335,4 @@ pub async fn initialize(mut options: Options, environment: Environment) -> Resul
     let founded = node.founded().await.then(|| node.identity());
     node.shutdown().await;
     founded.ok_or_else(|| Fault::Stopped("--init: cannot write the log".into()))
-}
-
-/// Fails if this member is the only one of its cluster, and an address of `--join` has another cluster.
-pub async fn check_alone(node: &Node, port: &dyn PeerPort) -> Result<(), Fault> {
-    if !node.log().is_alone() || !node.founded().await {
-        return Ok(());
-    }
-    let (mut replies, cluster) = (port.clusters().await, node.cluster());
-    // With `--force-new-cluster`, the operator has chosen this member's data over that of its former peers.
-    let is_own = |roster: &Roster| {
-        // An old copy of this member's files has the right numbers, but does not know the later members.
-        let is_known = |member: &Member| cluster.check_new(member.id).is_err();
-        let is_same =
-            roster.incarnation == cluster.incarnation() && roster.members.iter().all(is_known);
-        roster.cluster_id == node.identity().cluster_id && (is_same || cluster.is_forced())
-    };
-    replies.retain(|reply| !matches!(reply, Reply::Clusters(found) if found.iter().all(is_own)));
-    let flags = Flags {
-        mode: Mode::Join,
-        is_alone: false,
-        has_own_token: false,
-    };
-    match decide(Files::LoneData, flags, combine(replies)) {
-        // A member may have joined during the requests.
-        Action::Stop(reason) if node.log().is_alone() => Err(Fault::CannotJoin(reason)),
-        _ => Ok(()),
-    }
 }

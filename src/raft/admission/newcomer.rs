@@ -22,7 +22,7 @@
 //! * The membership may have changed since the cluster was founded. If a member that is not in `--initial-cluster`
 //!   connects to a founder, the cluster exists. No founder that learns of this founds another cluster: see
 //!   [`Newcomer::serve`]. The flags of a sole founder list no other members, so it waits briefly for such a connection.
-//!   If one comes only later, `server/http/peer.rs` stops the member.
+//!   If one comes only later, `guards.rs` stops the member.
 //! * A founder joins only a cluster that was founded with its `--initial-cluster-token`: see [`Newcomer::has_token_of`].
 //! * A founder that cannot tell whether the cluster exists waits. After a power failure, the members with data may take
 //!   minutes to start.

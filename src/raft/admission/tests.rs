@@ -1,5 +1,6 @@
-//! The table in docs/internals/start.md is the specification of `decide`. These tests run its rows.
+//! The tables in docs/internals/start.md are the specification of `decide` and `judge`. These tests run their rows.
 
+use super::judge::{Finding, Relation, Ruling, Situation, judge};
 use super::*;
 
 const OWN: Identity = Identity {
@@ -11,7 +12,7 @@ const FILES: [(&str, Files); 8] = [
     ("empty", Files::Empty),
     ("empty log", Files::EmptyLog(OWN)),
     ("data", Files::Data),
-    ("lone data", Files::LoneData),
+    ("diverged", Files::Diverged),
     ("damaged", Files::Damaged),
     ("outdated", Files::Outdated),
     ("replaced", Files::Replaced),
@@ -39,7 +40,7 @@ fn replies() -> Vec<(&'static str, Reply)> {
         Reply::Clusters(vec![Roster {
             cluster_id: 1,
             incarnation,
-            members: Vec::new(),
+            ..Roster::default()
         }])
     };
     let known = |has_run, dispensable| KnownMember {
@@ -128,10 +129,74 @@ fn each(cells: [&str; 3], check: impl Fn(Files, Mode, &Reply, &str)) {
     }
 }
 
+/// Returns the rows of the table with this first column.
+fn rows(column: &str) -> Vec<String> {
+    let page = std::fs::read_to_string("../../docs/internals/start.md").expect("the page");
+    let heading = format!("| {column} |");
+    let table = page.lines().skip_while(|line| !line.starts_with(&heading));
+    let rows = table.skip(2).take_while(|line| !line.is_empty());
+    rows.map(String::from).collect()
+}
+
+#[test]
+fn member_with_data_stops_only_as_the_books_table_says() {
+    let situations = [
+        ("with others", Situation::WithOthers),
+        ("forcing", Situation::Forcing),
+        ("forced", Situation::Forced),
+        ("founder", Situation::Founder),
+        ("alone", Situation::Alone),
+    ];
+    let relations = [
+        ("leaderless", Relation::Leaderless),
+        ("own", Relation::Own),
+        ("twin", Relation::Twin),
+        ("restored", Relation::Restored),
+        ("unrelated", Relation::Unrelated),
+    ];
+    let findings = [
+        (
+            "`--join`",
+            relations
+                .map(|(name, it)| (name, Finding::AtJoin(it)))
+                .to_vec(),
+        ),
+        (
+            "callers",
+            relations
+                .map(|(name, it)| (name, Finding::AtCaller(it)))
+                .to_vec(),
+        ),
+        (
+            "its members",
+            vec![
+                ("superseded", Finding::Superseded),
+                ("moved", Finding::Moved),
+            ],
+        ),
+    ];
+
+    let mut stops = Vec::new();
+    for row in rows("member") {
+        let cells = Vec::from_iter(row.split('|').map(str::trim));
+        let answers = select(&select(&findings, cells[2])[0], cells[3]);
+        for situation in select(&situations, cells[1]) {
+            stops.extend(answers.iter().map(|finding| (situation, *finding)));
+        }
+    }
+
+    for (_, situation) in situations {
+        for (_, finding) in select(&findings, "any").concat() {
+            let is_stopped = judge(situation, finding) == Ruling::Stop;
+            let is_listed = stops.contains(&(situation, finding));
+            assert_eq!(is_stopped, is_listed, "{situation:?}, {finding:?}");
+        }
+    }
+}
+
 #[test]
 fn member_starts_as_the_books_table_says() {
-    let page = std::fs::read_to_string("../../docs/internals/start.md").expect("the page");
-    let rows = Vec::from_iter(page.lines().filter(|line| line.starts_with('|')).skip(2));
+    let rows = rows("disk");
     assert!(rows.len() > 20, "the table is missing");
     for row in rows {
         let cells = Vec::from_iter(row.split('|').map(str::trim));
@@ -171,7 +236,11 @@ fn interrupted_init_is_repeated_like_the_first_one() {
 #[test]
 fn no_answer_opens_unusable_files() {
     each(
-        ["damaged, outdated, replaced, failing", "any", "any"],
+        [
+            "damaged, outdated, replaced, failing, diverged",
+            "any",
+            "any",
+        ],
         |files, mode, reply, action| {
             assert_ne!(
                 action,

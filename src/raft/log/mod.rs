@@ -240,20 +240,19 @@ impl Log {
         report.is_some_and(|report| check(report.membership_config.membership()))
     }
 
-    /// Returns the newest membership in the log after the entry `last`.
-    pub(crate) fn membership_after(&self, last: Option<u64>) -> io::Result<Option<Membership>> {
-        let (mut next, mut newest) = (last.map_or(0, |last| last + 1), None);
+    /// Returns the entries after `last` that change the members or the incarnation.
+    pub(crate) fn cluster_changes_after(&self, last: Option<u64>) -> io::Result<Vec<Payload>> {
+        let mut next = last.map_or(0, |last| last + 1);
+        let mut changes = Vec::new();
         // Read the log in steps: a member that could not apply entries may have more of them than fit into memory.
         loop {
             let step = self.entries(next..u64::MAX, SCAN_BYTES)?;
             let Some(end) = step.last() else { break };
             next = end.log_id.index() + 1;
-            let memberships = step
-                .into_iter()
-                .filter_map(|entry| entry.payload.membership);
-            newest = memberships.last().or(newest);
+            let payloads = step.into_iter().map(|entry| entry.payload);
+            changes.extend(payloads.filter(|payload| payload.batch.is_none()));
         }
-        Ok(newest)
+        Ok(changes)
     }
 
     /// Purges the log up to `applied` if the log ends earlier, as after a crash during a snapshot installation.

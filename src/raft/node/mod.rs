@@ -182,10 +182,13 @@ impl Node {
         } = unstarted;
         let is_forced = options.force_new_cluster;
 
-        // As in etcd, the flag has no effect on a member without a log.
-        if is_forced && opened.dir.has_log {
+        if opened.standing.is_forcing {
             let timeout = 2 * options.timing.election;
-            opened.check_others(&environment.connect, timeout).await?;
+            let connect = &*environment.connect;
+            opened
+                .standing
+                .ask_members(connect, opened.members(), timeout)
+                .await?;
 
             let now_ms = environment.clock.wall_ms();
             let revision = options

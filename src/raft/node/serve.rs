@@ -23,7 +23,6 @@ use kv_base::Fault;
 use kv_metrics as metrics;
 use kv_runtime::blocking::{blocking, discard};
 use kv_runtime::threads::run_on;
-use kv_state::cluster::cluster_id;
 use kv_state::machine::command;
 use openraft::vote::RaftLeaderId;
 use parking_lot::Mutex;
@@ -188,19 +187,6 @@ impl Node {
             member_id: self.identity().member_id,
         }
     }
-
-    /// Returns true if this member has founded its cluster alone and without data, and has never known `from`. A cluster
-    /// from a restore, an import or `--force-new-cluster` does not count: the operator has chosen its data.
-    pub fn has_founded_without(&self, from: u64) -> bool {
-        let (own, cluster) = (self.identity(), self.cluster());
-        own.cluster_id == cluster_id(&[own.member_id])
-            && !cluster.is_imported()
-            && !cluster.is_forced()
-            && self.log().is_sole_voter()
-            && cluster.members().len() <= 1
-            && cluster.member(from).is_none()
-            && !cluster.is_removed(from)
-    }
 }
 
 fn refusal(reason: impl ToString) -> Refusal {
@@ -323,6 +309,7 @@ impl<L: LeaseService> Connection<L> {
             last: node.log().reached(),
             term: node.log().saved_term(),
             is_new: node.0.is_new,
+            is_alone_without_sender: node.log().is_alone() && !node.cluster().knows(from),
         };
         let has_started = || node.state().cluster().has_started(from);
         match receiver.objection(incarnation, introduction, has_started)? {

@@ -23,6 +23,9 @@ pub(crate) struct Receiver {
     pub(crate) term: u64,
     /// True if the receiver started without a log, and the cluster admitted it.
     pub(crate) is_new: bool,
+    /// True if the receiver is the only member, and has never known the sender. It may then have the only copy of
+    /// acknowledged writes, so the sender must neither overwrite its log nor start a repair.
+    pub(crate) is_alone_without_sender: bool,
 }
 
 /// Why a request is refused.
@@ -60,7 +63,7 @@ impl Receiver {
             (_, 0) => has_started(),
             _ => true,
         };
-        if is_foreign {
+        if is_foreign || self.is_alone_without_sender {
             return Some(Rejection::Foreign);
         }
         let has_lost_entries = self.last.lacks(self.expected(introduction));

@@ -6,12 +6,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
-use kv_api::kvpb::ReadIndex;
+use kv_base::tables::Batch;
 use kv_base::{Fault, LocalCause, Reason};
+use kv_state::cluster::Cluster;
 use kv_state::machine::{Machine, founding};
 use kv_storage::disk::Disk;
 use kv_storage::tables::Tables;
@@ -22,23 +20,21 @@ use tracing::{info, warn};
 
 use super::data_dir::DataDir;
 use super::{data_dir, pair};
+use crate::admission::Standing;
 use crate::apply::State;
 use crate::apply::checkpoint::CheckpointConfig;
 use crate::identity::Identity;
 use crate::initial::{InitialState, Plan};
 use crate::log::{Log, entry};
 use crate::options::{Environment, Options};
-use crate::peers::link::{Answer, Ask, ask_member};
-use crate::peers::wire::{Connect, Lane};
-
-/// The pause before the other members are asked for their leader again.
-const ASK_PAUSE: Duration = Duration::from_millis(50);
 
 /// The storage of a member, opened and checked.
 pub(crate) struct Opened {
     pub(crate) identity: Identity,
     /// The initial members, if this member must found the cluster.
     pub(crate) plan: Option<Plan>,
+    /// The cluster after the last entry of the log.
+    pub(crate) standing: Standing,
     pub(crate) log: Arc<Log>,
     pub(crate) state: Arc<State>,
     /// Where the index checkpoint is kept.
@@ -87,11 +83,18 @@ impl Opened {
         };
         let machine = checkpoint.restore(&tables, &options.machine)?;
         let ahead_of_log = align_log(options, &**disk, &dir, &log, &machine, was_replaced)?;
+        let standing = Standing {
+            own: identity,
+            cluster: Arc::new(newest_cluster(&log, &machine)?),
+            // As in etcd, the flag has no effect on a member without a log.
+            is_forcing: options.force_new_cluster && dir.has_log,
+        };
         let (history, now) = (options.history_bytes, environment.clock.uptime());
         let state = State::new(identity.member_id, machine, tables, history, now);
         Ok(Opened {
             identity,
             plan,
+            standing,
             log,
             state: Arc::new(state),
             checkpoint,
@@ -112,26 +115,15 @@ impl Opened {
         }
     }
 
-    /// Returns the applied members. Just after this member has founded or joined its cluster, only the log lists them.
-    /// Before the first entry of a founder, only the flags do.
-    fn members(&self) -> Result<BTreeMap<u64, entry::Peer>, Fault> {
+    /// Returns the applied members, and those at the end of the log. Before the first entry of a founder, only the flags
+    /// list them.
+    pub(crate) fn members(&self) -> BTreeMap<u64, entry::Peer> {
         if let Some(plan) = &self.plan {
-            return Ok(plan.members.clone());
+            return plan.members.clone();
         }
-        let cluster = self.state.cluster().clone();
-        if cluster.member(self.identity.member_id).is_none() {
-            let applied = self
-                .state
-                .machine
-                .read()
-                .applied()
-                .map(|applied| applied.index);
-            let newest = self.log.membership_after(applied);
-            let newest = newest.map_err(|error| Fault::damaged("the log", error.to_string()))?;
-            let nodes = newest.iter().flat_map(|membership| membership.nodes());
-            return Ok(nodes.map(|(id, peer)| (*id, peer.clone())).collect());
-        }
-        let peers = cluster.members().map(|member| {
+        let applied = self.state.cluster().clone();
+        let members = applied.members().chain(self.standing.cluster.members());
+        let peers = members.map(|member| {
             let peer = entry::Peer {
                 peer_urls: member.peer_urls.clone(),
                 name: member.name.clone(),
@@ -139,29 +131,7 @@ impl Opened {
             };
             (member.id, peer)
         });
-        Ok(peers.collect())
-    }
-
-    /// Fails if the other members have a leader: continuing without them would create a second, diverging cluster.
-    pub(crate) async fn check_others(
-        &self,
-        connect: &Arc<dyn Connect>,
-        timeout: Duration,
-    ) -> Result<(), Fault> {
-        let mut others = self.members()?;
-        for (id, peer) in &others {
-            connect.learn(*id, &peer.peer_urls);
-        }
-        others.remove(&self.identity.member_id);
-        let led = have_leader(&**connect, self.identity, others.into_keys().collect());
-        match tokio::time::timeout(timeout, led).await {
-            Ok(true) => Err(Fault::Misconfigured(
-                "--force-new-cluster: the other members have a leader, and this one would become a second cluster with \
-                 the same clients. Start it without the flag, or stop the others first"
-                    .into(),
-            )),
-            Ok(false) | Err(_) => Ok(()),
-        }
+        peers.collect()
     }
 
     /// Makes this member the only one, by appending a membership entry. All entries in the log count as committed,
@@ -171,7 +141,7 @@ impl Opened {
     /// logs never conflict: the entry also gives the cluster a new incarnation, and the former members are rejected.
     pub(crate) fn force_sole_member(&mut self, revision: Option<i64>) -> Result<(), Fault> {
         let own = self.identity.member_id;
-        let mut peer = self.members()?.remove(&own).ok_or_else(|| {
+        let mut peer = self.members().remove(&own).ok_or_else(|| {
             Fault::WrongFiles(
                 "--force-new-cluster: the data of this member does not list it as a member; use the data of another \
                  member, or restore a snapshot"
@@ -202,25 +172,24 @@ impl Opened {
     }
 }
 
-/// Returns true if another member is the leader, and has a quorum without this member.
-/// Does not return while members respond without a leader, because they may be in an election.
-async fn have_leader(connect: &dyn Connect, own: Identity, others: Vec<u64>) -> bool {
-    let read = Ask::ReadIndex(ReadIndex::default());
-    let ask = |id: &u64| ask_member(connect, own, *id, Lane::Control, read.clone());
-    loop {
-        let mut answers: FuturesUnordered<_> = others.iter().map(ask).collect();
-        let mut has_answer = false;
-        while let Some(answer) = answers.next().await {
-            if let Ok(Answer::ReadIndex(_)) = answer {
-                return true;
-            }
-            has_answer |= answer.is_ok();
+/// Returns the cluster as it will be once the whole log is applied. After a crash, the tables lack the newest changes.
+fn newest_cluster(log: &Log, machine: &Machine) -> Result<Cluster, Fault> {
+    let applied = machine.applied().map(|applied| applied.index);
+    let changes = log.cluster_changes_after(applied);
+    let changes =
+        changes.map_err(|error| Fault::Stopped(format!("cannot read the log: {error}")))?;
+
+    let mut cluster = Cluster::clone(&machine.cluster);
+    let unused = &mut Batch::default();
+    for change in changes {
+        if let Some(membership) = &change.membership {
+            cluster.set_membership(unused, &entry::membership_record(membership));
         }
-        if !has_answer {
-            return false;
+        if change.incarnation != 0 {
+            cluster.set_incarnation(unused, change.incarnation, change.membership.is_some());
         }
-        tokio::time::sleep(ASK_PAUSE).await;
     }
+    Ok(cluster)
 }
 
 /// Checks that the log matches the state machine, and sets the log's applied index. `was_replaced` is true if a

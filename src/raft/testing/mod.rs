@@ -199,6 +199,8 @@ impl crate::Node {
             cluster_id: self.identity().cluster_id,
             incarnation: self.cluster().incarnation(),
             members: self.cluster().members().cloned().collect(),
+            removed: self.cluster().removed().collect(),
+            has_leader: self.has_leader(),
         }
     }
 

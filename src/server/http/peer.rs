@@ -10,11 +10,9 @@ use kv_api::error::{ApiError, Error, without_prefix};
 use kv_api::etcdserverpb::{LeaseKeepAliveRequest, MemberPromoteRequest};
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{MemberChange, Renewal};
-use kv_base::Fault;
 use kv_etcd_files::messages;
 use kv_net::rpc::Method;
 use kv_net::{Remote, RequestBody, Url};
-use kv_raft::admission::KnownMember;
 use kv_raft::{Identity, LeaseService, LogJoin, Wire};
 use kv_runtime::task::Tracker;
 use kv_runtime::threads::run_on;
@@ -29,10 +27,10 @@ use crate::audit::Entry;
 use crate::body::Body;
 use crate::call::Credentials;
 use crate::member::Member;
+use crate::peer_dialer;
 use crate::peer_dialer::{
     ANY_MEMBER, CLUSTER_ID, FROM, OTHER_CLUSTER, PROTOCOL, TO, read_id, write_id,
 };
-use crate::{member_list, peer_dialer};
 
 /// Maximum size in bytes of a request body on the peer port. These requests contain only one number, so they are far
 /// smaller.
@@ -81,8 +79,10 @@ async fn route(
         "/raft/probing" => probe(),
         "/leases" => lease(member, request, remote).await,
         peer_dialer::PATH => {
-            if let Some(sender) = sender(&request) {
-                stop_if_founded_again(member, sender).await;
+            if let Some((from, urls)) = sender(&request)
+                && !member.node.cluster().knows(from)
+            {
+                member.callers.note(urls);
             }
             accept_peer(
                 &member.store,
@@ -120,6 +120,7 @@ fn members(member: &Member) -> Response<Body> {
     let headers = response.headers_mut();
     headers.insert(peer_dialer::REMOVED, removed);
     write_id(headers, peer_dialer::INCARNATION, cluster.incarnation());
+    write_id(headers, peer_dialer::LEADER, member.node.status().leader);
     with_cluster(member.identity(), response)
 }
 
@@ -169,52 +170,15 @@ async fn downgrade(member: &Member) -> Response<Body> {
     with_cluster(member.identity(), response)
 }
 
-/// Returns the identity and the peer URLs of the sender, if it is a member of a running cluster.
-pub(crate) fn sender(request: &Request<RequestBody>) -> Option<(Identity, Vec<Url>)> {
+/// Returns the ID and the peer URLs of the sender, if it claims to be a member of a running cluster.
+pub(crate) fn sender(request: &Request<RequestBody>) -> Option<(u64, Vec<Url>)> {
     let urls = request
         .headers()
         .get(peer_dialer::PEER_URLS)?
         .to_str()
         .ok()?;
-    let identity = Identity {
-        cluster_id: read_id(request.headers(), CLUSTER_ID)?,
-        member_id: read_id(request.headers(), FROM)?,
-    };
-    Some((identity, Url::parse_list(urls).ok()?))
-}
-
-/// Called when a running member connects. Stops this member if it has founded a second cluster, because it was started
-/// without its data while the others were unreachable.
-async fn stop_if_founded_again(member: &Arc<Member>, (from, urls): (Identity, Vec<Url>)) {
-    let own = member.identity();
-    let Some(url) = urls
-        .first()
-        .filter(|_| member.node.has_founded_without(from.member_id))
-    else {
-        return;
-    };
-    // A restricted client could run a cluster with this ID. A cluster that was founded again has no users.
-    let here = member.clone();
-    let has_users = run_on(&member.node.threads().main, async move {
-        here.store.is_auth_enabled()
-    });
-    if member.tls.shares_a_ca && has_users.await {
-        return;
-    }
-    // A restored cluster has another ID, but it knows the ID that this member's flags describe.
-    let has_run_there = |known: KnownMember| {
-        known.removed.contains(&own.member_id)
-            || known.has_run && known.own.member_id == own.member_id
-    };
-    let found = member_list::find_at(&member.config, &member.tls.dialer, &urls);
-    if from.cluster_id == own.cluster_id || found.await.is_ok_and(has_run_there) {
-        member.node.end(&Fault::Outdated(format!(
-            "unknown member {:x} at {url} has connected with the ID of this cluster: this member was started without \
-             its data, or with an older copy, while the others were unreachable. Its files are kept, and have the only \
-             copy of the writes that it has accepted since",
-            from.member_id
-        )));
-    }
+    let id = read_id(request.headers(), FROM)?;
+    Some((id, Url::parse_list(urls).ok()?))
 }
 
 /// Accepts a peer connection that is addressed to this member or to any member.

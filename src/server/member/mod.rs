@@ -31,6 +31,7 @@ use self::ids::Ids;
 use super::config::Config;
 use super::hub::Hub;
 use super::logins::Logins;
+use super::member_list::Callers;
 use super::tls::Tls;
 use super::traces::Traces;
 
@@ -61,6 +62,7 @@ pub(crate) struct Member {
     pub(crate) streams: Tracker,
     /// Tasks that serve connections from other members. They end when the Raft node stops.
     pub(crate) peer_connections: Tracker,
+    pub(crate) callers: Callers,
     /// The highest revision whose compaction `--keep-history` has postponed.
     postponed: AtomicI64,
 }
@@ -92,6 +94,7 @@ impl Member {
             stop,
             streams: Tracker::default(),
             peer_connections: Tracker::default(),
+            callers: Callers::default(),
             postponed: AtomicI64::new(0),
         }
     }

@@ -1,26 +1,22 @@
 //! Serves the peer and metrics addresses during startup, until the Raft node runs.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
 use http::{Request, Response, StatusCode};
-use kv_net::{Bound, Remote, RequestBody, Settings, Url};
+use kv_net::{Bound, Remote, RequestBody, Settings};
 use kv_raft::admission::Newcomer;
 use kv_runtime::supervisor::{Group, Supervisor, Tasks};
 use kv_runtime::task::Tracker;
 use kv_runtime::threads::Threads;
-use parking_lot::Mutex;
 
 use super::recover;
 use super::running::listener_task;
 use crate::body::Body;
 use crate::config::Config;
 use crate::http::{error, pages, peer};
+use crate::member_list::Callers;
 use crate::peer_dialer;
-
-/// The peer URLs of the running members that have connected during startup.
-pub(crate) type Callers = Arc<Mutex<BTreeSet<Url>>>;
 
 /// A temporary listener. Its sockets stay bound after it is closed.
 pub(crate) struct StartupListener {
@@ -94,7 +90,7 @@ impl kv_net::Service for Peers {
         }
         let urls = peer::sender(&request).map(|(_, urls)| urls);
         let is_running = urls.is_some();
-        self.callers.lock().extend(urls.into_iter().flatten());
+        self.callers.note(urls.unwrap_or_default());
         let (Some(newcomer), peer_dialer::PATH) = (&self.newcomer, request.uri().path()) else {
             let text = "this member is still starting; try again later";
             return error(StatusCode::SERVICE_UNAVAILABLE, text);

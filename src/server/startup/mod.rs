@@ -23,7 +23,7 @@ use kv_base::{Fault, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Bound, Url};
 use kv_overload::BUDGET;
-use kv_raft::admission::{self, Admission, Mode};
+use kv_raft::admission::{self, Admission, Mode, PeerPort, Standing};
 use kv_raft::{Fatal, Node};
 use kv_runtime::blocking::blocking;
 use kv_runtime::signals::{ShutdownCause, Signals};
@@ -59,7 +59,7 @@ const LOCK_WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// descriptors for connections.
 const RESERVED_FILES: u64 = 150;
 
-/// How often a member without others asks the addresses of `--join` for their cluster.
+/// How often a member without others asks the addresses of `--join`, and its callers, for their cluster.
 const OTHER_CLUSTER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time that a stalled member gets to shut down cleanly before the process exits.
@@ -111,7 +111,7 @@ pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<Shut
         ending = wait_for_signal_or_removal(&mut signals, &member, &node) => Ok(ending),
         fault = running.serve(sockets.client, sockets.client_http) => Err(fault),
         fault = directories.restart_if_covered() => Err(fault),
-        fault = meet_other_cluster(&member, &node), if !member.config.join.is_empty() => Err(fault),
+        fault = meet_other_cluster(&member, &node) => Err(fault),
         fault = recover::restart_on_request(&member.config, &node) => Err(fault),
     };
     stopping.cancel();
@@ -215,11 +215,6 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted>
     log_line::log(config, has_data);
     wait_for_directory(config).await;
     let node = start_member(config, &tls, options, threads).await?;
-    let network = Network::new(config, &tls);
-    if !config.join.is_empty() {
-        admission::check_alone(&node, &network).await?;
-    }
-    network.check_host(&node).await?;
     listener.close().await;
     Ok(Started {
         node,
@@ -379,15 +374,44 @@ fn founds_alone(config: &Config) -> bool {
     config.join.is_empty() && !config.existing && !lists_others
 }
 
-/// Returns when this member is alone, and an address of `--join` has another cluster.
+/// Returns when this member is alone, and has found a cluster beside which it must not run.
 async fn meet_other_cluster(member: &Member, node: &Node) -> Fault {
-    let network = Network::new(&member.config, &member.tls);
+    let config = &member.config;
+    let network = Network::new(config, &member.tls);
     loop {
         tokio::time::sleep(OTHER_CLUSTER_INTERVAL).await;
-        if let Err(fault) = admission::check_alone(node, &network).await {
+        if Standing::of_lone(node).is_none() {
+            continue;
+        }
+
+        let mut at_join = Vec::new();
+        if !config.join.is_empty() {
+            at_join = network.clusters().await;
+        }
+        // A restricted client could run a cluster with this ID. A cluster that was founded by accident has no users.
+        let mut at_callers = Vec::new();
+        if verifies_peers(config, &member.tls) || !member.store.is_auth_enabled() {
+            at_callers = network.clusters_at(member.callers.urls()).await;
+        }
+
+        // A member may have joined during the requests.
+        let Some(standing) = Standing::of_lone(node) else {
+            continue;
+        };
+        if let Err(fault) = standing.check_join(&at_join) {
             return fault;
         }
+        if let Err(fault) = standing.check_callers(&at_callers) {
+            return repair::of(config).report_divergence(&fault, node.clock().wall_ms());
+        }
     }
+}
+
+/// Returns true if the peer port accepts only members.
+fn verifies_peers(config: &Config, tls: &Tls) -> bool {
+    let port = tls.peer.as_ref();
+    let admits_only_members = port.is_some_and(|port| port.options().admits_only_members());
+    admits_only_members && config.listen_peer.iter().all(Url::is_secure)
 }
 
 fn raft_options(config: &Config, initial: kv_raft::InitialFlags) -> kv_raft::Options {
@@ -450,13 +474,10 @@ async fn start_member(
         .client
         .as_ref()
         .is_some_and(|port| port.options().requires_certificate());
-    options.rules.verifies_peers = tls
-        .peer
-        .as_ref()
-        .is_some_and(|port| port.options().admits_only_members())
-        && config.listen_peer.iter().all(Url::is_secure);
+    options.rules.verifies_peers = verifies_peers(config, tls);
     repair::wait_for_space(config).await;
-    let started = kv_raft::repair::start(options, environment).await;
+    let check = |standing| Network::new(config, tls).check(standing);
+    let started = kv_raft::repair::start_if(options, environment, check).await;
     started.inspect_err(repair::restart_after)
 }
 
@@ -470,7 +491,8 @@ async fn wait_for_signal_or_removal(
         node.removed().await;
         // If a new member with the same address has replaced this one, `rejoin` restarts the process and does not
         // return.
-        let network = Network::new(&member.config, &member.tls).with_peers_of(node);
+        let network = Network::new(&member.config, &member.tls);
+        let network = network.with_peers_of(&node.cluster(), node.identity().member_id);
         repair::rejoin(node, &network).await;
     };
     tokio::select! {

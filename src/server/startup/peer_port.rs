@@ -1,19 +1,23 @@
 //! The network of a starting member: whom it asks for member lists, and where it listens meanwhile.
-//! `raft/admission/decide.rs` decides what follows from the answers.
+//! `raft/admission/` decides what follows from the answers.
 
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, join_all};
-use kv_base::{Fault, Reason, reason};
+use kv_base::{Fault, Reason};
 use kv_net::dns::resolve;
 use kv_net::{Bound, Url};
-use kv_raft::Node;
-use kv_raft::admission::{KnownMember, Newcomer, PeerPort, Reply};
+use kv_raft::admission::{KnownMember, Newcomer, PeerPort, Reply, Standing};
 use kv_runtime::blocking::blocking;
+use kv_state::cluster::Cluster;
+use kv_storage::disk::RealDisk;
+use kv_storage::wal;
 
 use crate::config::Config;
-use crate::member_list::{Members, fetch_roster, find_at, find_by_name, others, resolve_all};
-use crate::startup::listener::{Callers, StartupListener};
+use crate::member_list::{
+    Callers, Members, fetch_roster, find_at, find_by_name, others, resolve_all,
+};
+use crate::startup::listener::StartupListener;
 use crate::tls::Tls;
 
 pub(super) struct Network<'a> {
@@ -40,9 +44,8 @@ impl<'a> Network<'a> {
         }
     }
 
-    /// Also asks the members that `node` knows.
-    pub(super) fn with_peers_of(mut self, node: &Node) -> Network<'a> {
-        let (cluster, own) = (node.cluster(), node.identity().member_id);
+    /// Also asks the members of `cluster`, except for `own`.
+    pub(super) fn with_peers_of(mut self, cluster: &Cluster, own: u64) -> Network<'a> {
         let peers = cluster.members().filter(|peer| peer.id != own);
         let urls = peers.flat_map(|peer| &peer.peer_urls);
         self.others.extend(urls.flat_map(|url| Url::parse(url)));
@@ -56,49 +59,70 @@ impl<'a> Network<'a> {
             [] => self.others.is_empty(),
             _ => !self.tls.shares_a_ca,
         };
-        Vec::from_iter(self.callers.lock().iter().filter(|_| may_ask).cloned())
+        if may_ask {
+            self.callers.urls()
+        } else {
+            Vec::new()
+        }
     }
 
-    /// Fails if `--host` is not the address at which the other members try to reach this one.
-    pub(super) async fn check_host(self, node: &Node) -> Result<(), Fault> {
-        let (config, cluster, id) = (self.config, node.cluster(), node.identity().member_id);
+    /// Asks which cluster runs at each of the `urls`.
+    pub(super) async fn clusters_at(&self, urls: Vec<Url>) -> Vec<Reply> {
+        let ask = |url| fetch_roster(&self.tls.dialer, url);
+        join_all(urls.into_iter().map(ask)).await
+    }
+
+    /// Fails if a member with this data must not start.
+    pub(super) async fn check(self, standing: Standing) -> Result<(), Fault> {
+        if !self.config.join.is_empty() {
+            standing.ask_join(&self).await?;
+        }
+        match self.find_move(&standing).await {
+            Some((old, new)) => standing.check_move(&old, &new),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the peer URLs at which the cluster knows this member, and those of `--host`, if they differ.
+    async fn find_move(self, standing: &Standing) -> Option<(String, String)> {
+        let config = self.config;
+        let id = standing.own.member_id;
+        let old = standing.cluster.member(id)?.peer_urls.clone();
+        let new = Vec::from_iter(config.advertise_peer.iter().map(Url::to_string));
         let is_host_advertised = !config.host.is_empty() && !config.explicit.advertise_peer;
-        let urls = Vec::from_iter(config.advertise_peer.iter().map(Url::to_string));
-        let Some(own) = cluster
-            .member(id)
-            .filter(|own| is_host_advertised && own.peer_urls != urls)
-        else {
-            return Ok(());
-        };
-        let (old, new) = (own.peer_urls.clone(), urls.clone());
-        if !blocking(move || resolve_all(&old, resolve).is_disjoint(&resolve_all(&new, resolve)))
-            .await
-        {
-            return Ok(());
+        if !is_host_advertised || old == new {
+            return None;
         }
+
+        let texts = (old.join(","), new.join(","));
+        let differ = move || resolve_all(&old, resolve).is_disjoint(&resolve_all(&new, resolve));
+        if !blocking(differ).await {
+            return None;
+        }
+
         // The update may have happened while this member was down.
-        if self.with_peers_of(node).find().await.is_ok() {
-            return Ok(());
-        }
-        let (old, new) = (own.peer_urls.join(","), urls.join(","));
-        Err(Fault::Misconfigured(reason!(
-            "the cluster knows this member at {old}, but --host and the TLS flags give {new}. Restore these flags, or \
-             first run this against the running cluster:  kv member update {id:x} --peer-urls={new}"
-        )))
+        let found = self.with_peers_of(&standing.cluster, id).find().await;
+        found.is_err().then_some(texts)
+    }
+
+    /// Returns the cluster ID in this member's log, if there is a log with a readable header.
+    async fn logged_cluster_id(&self) -> Option<u64> {
+        let (_, dir, _) =
+            kv_raft::member_dirs(&self.config.data_dir, self.config.wal_dir.as_deref());
+        let owner = blocking(move || wal::owner(&RealDisk, &dir)).await?;
+        Some(owner.cluster_id)
     }
 }
 
 impl PeerPort for Network<'_> {
     fn clusters(&self) -> BoxFuture<'_, Vec<Reply>> {
         Box::pin(async move {
-            let ask = |url| fetch_roster(&self.tls.dialer, url);
-            let mut replies = join_all(self.others.iter().cloned().map(ask)).await;
-            if !replies
-                .iter()
-                .any(|reply| matches!(reply, Reply::Clusters(_)))
-            {
-                replies.extend(join_all(self.callers().into_iter().map(ask)).await);
-            }
+            let mut replies = self.clusters_at(self.others.clone()).await;
+            // A caller may belong to a cluster that had this address before. So it only appears in the log.
+            let mut callers = self.callers.urls();
+            callers.retain(|url| !self.others.contains(url));
+            let hint = |url| format!("a member at {url} calls this address, but is not in --join");
+            replies.extend(callers.iter().map(hint).map(Reply::NoCluster));
             replies
         })
     }
@@ -110,10 +134,14 @@ impl PeerPort for Network<'_> {
                 Some(members) => find_by_name(config, dialer, members).await,
                 None => find_at(config, dialer, &self.others).await,
             };
-            if found.is_err() && !callers.is_empty() {
-                return find_at(config, dialer, &callers).await;
+            if found.is_ok() || callers.is_empty() {
+                return found;
             }
-            found
+
+            let known = find_at(config, dialer, &callers).await?;
+            let own_cluster = self.logged_cluster_id().await;
+            let is_foreign = own_cluster.is_some_and(|id| id != known.own.cluster_id);
+            if is_foreign { found } else { Ok(known) }
         })
     }
 

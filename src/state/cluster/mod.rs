@@ -120,7 +120,7 @@ impl Cluster {
     }
 
     /// Sets the random number that identifies this cluster. An existing number is replaced only if `replaces` is set.
-    pub(crate) fn set_incarnation(&mut self, batch: &mut Batch, number: u64, replaces: bool) {
+    pub fn set_incarnation(&mut self, batch: &mut Batch, number: u64, replaces: bool) {
         debug_assert_ne!(number, 0, "0 is reserved for an unknown incarnation");
         if self.record.incarnation != 0 && !replaces {
             return;
@@ -173,6 +173,11 @@ impl Cluster {
     /// Returns true if `id` belonged to a removed member. Such an ID cannot be added again.
     pub fn is_removed(&self, id: u64) -> bool {
         self.removed.contains(&id)
+    }
+
+    /// Returns true if `id` is a member, or was one.
+    pub fn knows(&self, id: u64) -> bool {
+        self.members.contains_key(&id) || self.is_removed(id)
     }
 
     /// The IDs of all removed members.

@@ -15,10 +15,11 @@ use kv_storage::tables::successor;
 use kv_storage::{disk, wal};
 use tracing::{info, warn};
 
-use crate::admission::{self, FIND_PAUSE, Files, KnownMember, PeerPort};
+use crate::admission::decide::CHOOSE_HISTORY;
+use crate::admission::{self, FIND_PAUSE, Files, KnownMember, PeerPort, Standing};
 use crate::identity::Identity;
 use crate::initial::{InitialFlags, InitialState};
-use crate::node::Node;
+use crate::node::{Node, Unstarted};
 use crate::options::{Environment, Options};
 use crate::start::data_dir::{self, SAVED_PREFIX};
 
@@ -32,6 +33,7 @@ const REPAIR_INTERVAL_MS: u64 = 3_600_000;
 const DAMAGED: &str = "damaged";
 const OUTDATED: &str = "outdated";
 const REMOVED: &str = "removed";
+const DIVERGED: &str = "diverged";
 
 /// What an operator does about damaged or outdated data.
 pub const REMEDY: &str = "If other members have the data, start this member with empty directories. Otherwise restore a \
@@ -68,19 +70,34 @@ pub struct Repair {
 ///
 /// If its data turns out to be damaged, now or later, call [`Repair::report_damage`] and start the process again.
 pub async fn start(options: Options, environment: Environment) -> Result<Node, Fault> {
+    start_if(options, environment, |_| std::future::ready(Ok(()))).await
+}
+
+/// Like [`start`], but `check` can refuse the start when the data is open, and still unchanged.
+pub async fn start_if<F: Future<Output = Result<(), Fault>>>(
+    options: Options,
+    environment: Environment,
+    check: impl FnOnce(Standing) -> F,
+) -> Result<Node, Fault> {
     let disk = environment.disk.clone();
     let repair = Repair::new(disk, &options.data_dir, options.wal_dir.as_deref());
-    match (repair.note()?, options.initial.state) {
+    let note = repair.note()?;
+    // `--force-new-cluster` abandons the other members, so this data is the only copy and must be used.
+    let overrides_note = note.is_some() && options.force_new_cluster;
+    match (note.filter(|_| !overrides_note), options.initial.state) {
         (None, _) => {}
-        (Some(_), _) if options.force_new_cluster => {
-            // `--force-new-cluster` abandons the other members, so this data is the only copy and must be used.
-            let node = Node::start(options, environment).await?;
-            return repair.clear().map(|()| node);
-        }
         (Some(note), InitialState::Existing(Some(_))) => repair.save_files(&note)?,
+        (Some(note), _) if note.cause() == DIVERGED => return Err(Fault::Diverged(note.reason)),
         (Some(note), _) => return Err(Fault::Outdated(note.reason)),
     }
-    Node::start(options, environment).await
+
+    let unstarted = Unstarted::open(options, environment).await?;
+    check(unstarted.opened.standing.clone()).await?;
+    let node = unstarted.start().await?;
+    if overrides_note {
+        repair.clear()?;
+    }
+    Ok(node)
 }
 
 impl Repair {
@@ -105,6 +122,9 @@ impl Repair {
                 .waiting_member(initial)
                 .map_or(Files::Data, Files::EmptyLog));
         };
+        if note.cause() == DIVERGED {
+            return Ok(Files::Diverged);
+        }
         warn!(
             error = note.reason,
             "the data of this member must not be used; asking the other members to replace it"
@@ -125,6 +145,9 @@ impl Repair {
         let Some(note) = self.note()? else {
             return Ok(reason);
         };
+        if note.cause() == DIVERGED {
+            return Ok(reason.map(|advice| format!("{}. {advice}", note.reason)));
+        }
         // Let the next start read damaged data again: it may be the last copy. A start cannot detect outdated data.
         if note.cause() == DAMAGED && !self.has_begun(&note) {
             self.clear()?;
@@ -183,6 +206,14 @@ impl Repair {
         let is_outdated = matches!(fault, Fault::Outdated(_));
         let cause = if is_outdated { OUTDATED } else { DAMAGED };
         self.write(cause, now, &fault.to_string())
+    }
+
+    /// Makes later starts fail until the operator has chosen a history. Returns `fault` with that advice.
+    pub fn report_divergence(&self, fault: &Fault, now: i64) -> Fault {
+        if let Err(error) = self.write(DIVERGED, now, &fault.to_string()) {
+            warn!(error = %error, "cannot save why this member stops; do not start it again with this data");
+        }
+        Fault::Diverged(format!("{fault}. {CHOOSE_HISTORY}"))
     }
 
     /// Makes the next start move away the files of this removed member.
