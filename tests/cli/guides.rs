@@ -336,6 +336,7 @@ fn local_cluster_page_works() {
 #[test]
 #[ignore = "full set: needs user namespaces"]
 fn changed_host_is_an_error_until_the_member_is_updated() {
+    // `ready` is an empty directory that remains from the joiner's snapshot. Any start removes it.
     let page = r#"
     $ member() { exec kv server --name=$1 --host=127.0.0.$2 --join=127.0.0.1 $3 2>$1.log; }
     $ (member a 1 --init)
@@ -344,11 +345,35 @@ fn changed_host_is_an_error_until_the_member_is_updated() {
     $ member b 2 &
     $ member c 3 &
     $ for name in b c; do until grep -qs 'ready to serve' $name.log; do sleep 0.1; done; done
-    $ kill $!; wait $!; (member c 4) || $(grep -o 'kv member update [^"]*' c.log)
+    $ kill $!; wait $!; cp -r c.etcd before; (member c 4) || $(grep -o 'kv member update [^"]*' c.log)
     Member … updated in cluster …
+    $ diff -r --exclude=ready before c.etcd && echo unchanged
+    unchanged
     $ member c 4 &
     $ kv put greeting hello --endpoints=127.0.0.4:2379
     OK"#;
+    run_page(page, LONG_TIMEOUTS);
+}
+
+#[test]
+#[ignore = "full set: needs user namespaces"]
+fn survivor_recovers_on_another_host() {
+    let page = r#"
+    $ member() { exec kv server --name=$1 --host=127.0.0.$2 --join=127.0.0.1,127.0.0.4 $3 2>$1.log; }
+    $ (member a 1 --init)
+    Created cluster …
+    $ member a 1 & a=$!
+    $ member b 2 &
+    $ kv put greeting hello --endpoints=127.0.0.2:2379
+    OK
+    $ kill $a $!; wait; export ETCDCTL_ENDPOINTS=127.0.0.4:2379
+    $ member b 4 --force-new-cluster &
+    $ kv get greeting --print-value-only && $(grep -o 'kv member update [^"]*' b.log)
+    hello
+    Member … updated in cluster …
+    $ member c 5 &
+    $ kv get greeting --print-value-only --endpoints=127.0.0.5:2379
+    hello"#;
     run_page(page, LONG_TIMEOUTS);
 }
 

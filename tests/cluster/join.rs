@@ -27,7 +27,7 @@ const JOINED: &str = "this member has joined the cluster";
 const ADDED: &str = "added a member that asked to join";
 
 /// Gives a server `--join` instead of `--initial-cluster`.
-fn set_join(server: &mut Server, addresses: &str) {
+pub(super) fn set_join(server: &mut Server, addresses: &str) {
     server.add_flag("--initial-cluster=".into());
     server.add_flag(format!("--join={addresses}"));
 }
@@ -41,7 +41,7 @@ fn found(server: &mut Server, addresses: &str) {
 }
 
 /// Prepares members that all have the same `--join`.
-fn with_one_configuration(dir: &TempDir, members: usize) -> Vec<Server> {
+pub(super) fn with_one_configuration(dir: &TempDir, members: usize) -> Vec<Server> {
     let prepare = |number| Server::prepare_member(dir.path(), number, &["--wait-for-disk=0s"]);
     let mut servers = Vec::from_iter((0..members).map(prepare));
     let addresses = peer_urls(&servers);
@@ -359,6 +359,8 @@ async fn recovery_works_beside_running_members_and_overwrites_no_data() {
     expect(&servers[1], &restore, "has data; if");
     expect(&servers[0], "--recover", "Recovered.");
     assert_eq!(keys(&servers[1]).await, 2);
+    let revision = eventually("a put", async || put(&servers[1], "new").await).await;
+    assert!(revision > 1_000_000_000, "no revision is used twice");
 
     servers.iter_mut().for_each(lose_disk);
     servers.iter_mut().for_each(Server::spawn);

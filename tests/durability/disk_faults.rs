@@ -21,7 +21,7 @@ use tonic::{Code, Status};
 
 use crate::harness::files::{corrupt_files, files_below};
 use crate::harness::fuse_disk::LossyDisk;
-use crate::harness::{Server, TempDir, ask_until, block_on, eventually, wait_until};
+use crate::harness::{Server, TempDir, ask_until, block_on, eventually, shell, wait_until};
 
 /// Puts keys `from..to` with `bytes` bytes each, until a put fails. Returns the number acknowledged, and the error.
 fn fill(server: &Server, from: usize, to: usize, bytes: usize) -> (usize, Option<Status>) {
@@ -357,6 +357,40 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
     });
     fs::remove_file(&filler).expect("space again");
     put_until(&server, true);
+}
+
+#[test]
+#[ignore = "full set: needs user namespaces"]
+fn joiner_with_a_nearly_full_disk_is_neither_ready_nor_listed_as_a_voter() {
+    let dir = TempDir::new("full-joiner");
+    let mut founder = Server::prepare_member(dir.path(), 0, &[]);
+    let (_disk, filler, mut joiner) = on_small_disk(dir.path(), 128);
+    let join = format!("--join={}", founder.peer_url());
+    for server in [&mut founder, &mut joiner] {
+        server.add_flag("--initial-cluster=".into());
+        server.add_flag(join.clone());
+    }
+    assert!(founder.init().status.success());
+    founder.restart();
+    let list = format!("kv member list --endpoints={}", founder.client_url());
+    let wait_for_voters = |count| {
+        let listed = || shell::text(&shell::run(&list, false));
+        ask_until(listed, |text| text.matches(", false").count() == count)
+    };
+
+    fs::write(&filler, vec![0; 104 << 20]).expect("space for the filler");
+    joiner.add_flag("--name=joiner".into());
+    joiner.spawn();
+    ask_until(
+        || joiner.log(),
+        |log| log.contains("its disk is nearly full; delete"),
+    );
+    assert!(wait_for_voters(1).contains("joiner"));
+    assert!(!joiner.log().contains("ready to serve"));
+
+    fs::remove_file(&filler).expect("space again");
+    joiner.wait_ready_or_end().expect("there is space");
+    wait_for_voters(2);
 }
 
 #[test]

@@ -118,6 +118,10 @@ struct Tree {
     refuses_chmod: bool,
     /// Number of changes until the power fails.
     changes_left: u64,
+    /// True if only syncs and renames count as changes.
+    counts_steps: bool,
+    /// The size that the disk reports, in blocks.
+    blocks: u64,
     /// Chooses what survives a power cut.
     random: Rng,
 }
@@ -136,6 +140,8 @@ impl Tree {
             hanging: None,
             refuses_chmod: false,
             changes_left: u64::MAX,
+            counts_steps: false,
+            blocks: 1 << 20,
             random: Rng::with_seed(test_seed()),
         }
     }
@@ -231,6 +237,14 @@ impl Disk {
     /// Locks the tree and counts one change. Returns `None` after the power has failed.
     fn tree_to_change(&self) -> Option<MutexGuard<'_, Tree>> {
         let mut tree = self.tree();
+        let cost = u64::from(!tree.counts_steps || tree.changes_left == 0);
+        tree.changes_left = tree.changes_left.checked_sub(cost)?;
+        Some(tree)
+    }
+
+    /// The same for a sync or a rename.
+    fn tree_for_step(&self) -> Option<MutexGuard<'_, Tree>> {
+        let mut tree = self.tree();
         tree.changes_left = tree.changes_left.checked_sub(1)?;
         Some(tree)
     }
@@ -271,6 +285,19 @@ impl LossyDisk {
     /// [`LossyDisk::cut`] is called.
     pub fn fail_after(&self, changes: u64) {
         self.disk.tree().changes_left = changes;
+    }
+
+    /// Like [`LossyDisk::fail_after`], but counts only syncs and renames. Without a cut, the files then stay as a process
+    /// leaves them that is killed at this step. Another call lets the disk work again.
+    pub fn freeze_after(&self, steps: u64) {
+        let mut tree = self.disk.tree();
+        tree.counts_steps = true;
+        tree.changes_left = steps;
+    }
+
+    /// Reports no size, so that a member allocates no reserve of disk space.
+    pub fn hide_size(&self) {
+        self.disk.tree().blocks = 0;
     }
 
     /// No sync returns until the result is dropped.
@@ -442,7 +469,7 @@ impl Filesystem for Disk {
         _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let Some(mut tree) = self.tree_to_change() else {
+        let Some(mut tree) = self.tree_for_step() else {
             return reply.error(Errno::EIO);
         };
         match tree
@@ -544,7 +571,7 @@ impl Filesystem for Disk {
     }
 
     fn fsync(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        let Some(mut tree) = self.tree_to_change() else {
+        let Some(mut tree) = self.tree_for_step() else {
             return reply.error(Errno::EIO);
         };
         if let Some(file) = tree.files.get_mut(&ino.0) {
@@ -565,7 +592,7 @@ impl Filesystem for Disk {
     }
 
     fn fsyncdir(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        let Some(mut tree) = self.tree_to_change() else {
+        let Some(mut tree) = self.tree_for_step() else {
             return reply.error(Errno::EIO);
         };
         tree.sync_names();
@@ -601,7 +628,7 @@ impl Filesystem for Disk {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        let blocks = 1 << 20;
+        let blocks = self.tree().blocks;
         reply.statfs(blocks, blocks, blocks, 1 << 20, 1 << 20, 4096, 255, 4096);
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
 
+use crate::harness::files::files_below;
 use crate::harness::process::{Process, signal};
 use crate::harness::{binary, eventually, wait_until, wait_within};
 
@@ -250,6 +251,27 @@ impl Server {
         wait_within(within, "the server exits", || {
             self.exited().ok_or_else(|| self.tail())
         })
+    }
+
+    /// Asserts that a start fails, logs `reason`, and changes no byte in the data directory.
+    pub fn assert_refuses(&mut self, reason: &str) {
+        let before = self.data();
+        self.spawn();
+        let status = self.wait_ready_or_end().expect_err(reason);
+        assert!(
+            !status.success() && self.log().contains(reason),
+            "{}",
+            self.tail()
+        );
+        assert_eq!(self.data(), before, "{reason}");
+    }
+
+    /// Returns the checksum of each file in the data directory, except for the reserve of disk space.
+    pub fn data(&self) -> Vec<(PathBuf, u32)> {
+        let mut files = files_below(&self.data_dir());
+        files.retain(|path| !path.ends_with(".reserve"));
+        let checksum = |path: &Path| crc32c::crc32c(&fs::read(path).expect("a file"));
+        Vec::from_iter(files.iter().map(|path| (path.clone(), checksum(path))))
     }
 
     /// Ends the process with SIGKILL.
