@@ -4,5 +4,6 @@ mod bit_flips;
 mod crashes;
 mod disk_faults;
 mod growth;
+mod newer_files;
 mod salvage;
 mod versions;
