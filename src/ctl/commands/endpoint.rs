@@ -307,7 +307,7 @@ struct Status {
     silent: Vec<String>,
     /// The member list, which supplies the names in the table at a terminal.
     members: Vec<Member>,
-    /// kv's own version by endpoint, for the table at a terminal.
+    /// The metrics by endpoint. They have kv's own version, for the table at a terminal.
     metrics: BTreeMap<String, kv_client::Metrics>,
 }
 
