@@ -141,6 +141,11 @@ async fn old_copy_that_has_served_alone_stops_and_keeps_its_writes() {
     let mut servers = with_one_configuration(&dir, 3);
     let data = servers[0].data_dir();
     assert!(servers[0].init().status.success());
+    // A forced member ignores its former peers, but not its later ones.
+    servers[0].add_flag(FORCE.into());
+    servers[0].restart();
+    servers[0].kill();
+    servers[0].add_flag(format!("{FORCE}=false"));
     assert!(
         run(&format!("cp -r {0} {0}.copy", data.display()), false)
             .status

@@ -120,6 +120,16 @@ async fn first_member_of_a_restored_cluster_rejoins() {
     assert_stops_when_the_others_return(&mut servers).await;
 }
 
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn first_member_that_founded_again_stops_although_the_other_has_no_quorum() {
+    let dir = TempDir::new("first-of-two");
+    let mut servers = first_member(&dir).await;
+    servers.push(added(&dir, &servers, &[]).await);
+    servers[1].restart();
+    assert_stops_when_the_others_return(&mut servers).await;
+}
+
 /// Starts the first member without its data, writes the key `stray`, and then starts the others.
 async fn assert_stops_when_the_others_return(servers: &mut [Server]) {
     servers.iter_mut().for_each(Server::kill);

@@ -12,7 +12,7 @@ use kv_base::{Fault, reason};
 use tracing::warn;
 
 use super::decide::describe;
-use super::judge::{Finding, Relation, Ruling, Situation, Standing, judge};
+use super::judge::{Finding, Leader, Relation, Ruling, Situation, Standing, judge};
 use super::newcomer::MIN_PAUSE;
 use super::{PeerPort, Reply, Roster};
 use crate::identity::Identity;
@@ -70,9 +70,19 @@ impl Standing {
     }
 
     /// Describes the first cluster that stops this member.
-    fn contradiction(&self, replies: &[Reply], finding: fn(Relation) -> Finding) -> Option<String> {
+    fn contradiction(
+        &self,
+        replies: &[Reply],
+        finding: fn(Relation, Leader) -> Finding,
+    ) -> Option<String> {
         let stops = |roster: &Roster| {
-            judge(self.situation(), finding(self.relation(roster))) == Ruling::Stop
+            let leader = if roster.has_leader {
+                Leader::Alive
+            } else {
+                Leader::Missing
+            };
+            let found = finding(self.relation(roster), leader);
+            judge(self.situation(), found) == Ruling::Stop
         };
         replies.iter().find_map(|reply| match reply {
             Reply::Clusters(found) if found.iter().any(stops) => Some(describe(found)),

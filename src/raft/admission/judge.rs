@@ -34,22 +34,29 @@ pub(super) enum Situation {
 /// What a cluster that has answered is to this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Relation {
-    Leaderless,
     Own,
-    /// It has the ID of this member's cluster, and another history.
+    /// It is this member's cluster with later members, so this data is an old copy.
+    Ahead,
+    /// It has the ID of this member's cluster, and another incarnation.
     Twin,
     /// It has another ID, but a member with this member's ID has run in it.
     Restored,
     Unrelated,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Leader {
+    Alive,
+    Missing,
+}
+
 /// An answer to this member's own question.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Finding {
     /// The cluster at an address of `--join`.
-    AtJoin(Relation),
+    AtJoin(Relation, Leader),
     /// The cluster at the address of an unknown member that has connected.
-    AtCaller(Relation),
+    AtCaller(Relation, Leader),
     /// A member that the data lists leads without this one, or has removed it.
     Superseded,
     /// Neither the data nor another member knows this member at its `--host`.
@@ -69,15 +76,17 @@ pub(super) fn judge(situation: Situation, finding: Finding) -> Ruling {
     use Ruling::*;
     use Situation::*;
     match (situation, finding) {
-        (_, AtJoin(Leaderless)) => Run,
-        (Forcing, AtJoin(_) | Superseded) => Stop,
-        (WithOthers, Moved) => Stop,
-        (WithOthers, _) | (_, AtJoin(Own)) => Run,
+        (Forcing, AtJoin(_, Leader::Alive) | Superseded) | (WithOthers, Moved) => Stop,
+        (Forcing | WithOthers, _) => Run,
+
+        // This member has lost the data of that cluster, which may lack a leader for that very reason.
+        (_, AtJoin(Ahead, _) | AtCaller(Ahead, _)) => Stop,
+        (Founder, AtJoin(Twin | Restored, _) | AtCaller(Twin | Restored, _)) => Stop,
+
         // The operator has chosen this member's data over that of its former peers.
-        (Forced, AtJoin(Twin)) => Run,
-        (_, AtJoin(_)) => Stop,
-        (Founder, AtCaller(Twin | Restored)) => Stop,
-        (_, AtCaller(_) | Superseded | Moved) => Run,
+        (Forced, AtJoin(Twin, _)) => Run,
+        (_, AtJoin(Twin | Restored | Unrelated, Leader::Alive)) => Stop,
+        _ => Run,
     }
 }
 
@@ -100,21 +109,20 @@ impl Standing {
 
     pub(super) fn relation(&self, roster: &Roster) -> Relation {
         let has_same_id = roster.cluster_id == self.own.cluster_id;
-        // An old copy of this member's files has the right incarnation, but does not know the later members.
         let knows_all = roster
             .members
             .iter()
             .all(|member| self.cluster.knows(member.id));
-        let has_same_history = knows_all && roster.incarnation == self.cluster.incarnation();
+        let has_same_history = has_same_id && roster.incarnation == self.cluster.incarnation();
 
         let id = self.own.member_id;
         let listed = roster.members.iter().find(|member| member.id == id);
         let has_run_there = listed.is_some_and(|own| !own.client_urls.is_empty());
 
-        if !roster.has_leader {
-            Relation::Leaderless
-        } else if has_same_id && has_same_history {
+        if has_same_history && knows_all {
             Relation::Own
+        } else if has_same_history {
+            Relation::Ahead
         } else if has_same_id {
             Relation::Twin
         } else if has_run_there || roster.removed.contains(&id) {

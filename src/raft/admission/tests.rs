@@ -1,6 +1,6 @@
 //! The tables in docs/internals/start.md are the specification of `decide` and `judge`. These tests run their rows.
 
-use super::judge::{Finding, Relation, Ruling, Situation, judge};
+use super::judge::{Finding, Leader, Relation, Ruling, Situation, judge};
 use super::*;
 
 const OWN: Identity = Identity {
@@ -148,45 +148,46 @@ fn member_with_data_stops_only_as_the_books_table_says() {
         ("alone", Situation::Alone),
     ];
     let relations = [
-        ("leaderless", Relation::Leaderless),
+        ("ahead", Relation::Ahead),
         ("own", Relation::Own),
         ("twin", Relation::Twin),
         ("restored", Relation::Restored),
         ("unrelated", Relation::Unrelated),
     ];
-    let findings = [
-        (
-            "`--join`",
-            relations
-                .map(|(name, it)| (name, Finding::AtJoin(it)))
-                .to_vec(),
-        ),
-        (
-            "callers",
-            relations
-                .map(|(name, it)| (name, Finding::AtCaller(it)))
-                .to_vec(),
-        ),
-        (
-            "its members",
-            vec![
-                ("superseded", Finding::Superseded),
-                ("moved", Finding::Moved),
-            ],
-        ),
+    let leaders = [("alive", Leader::Alive), ("missing", Leader::Missing)];
+    let sources = [
+        ("`--join`", Finding::AtJoin as fn(_, _) -> _),
+        ("callers", Finding::AtCaller),
     ];
+    let of_members = [
+        ("superseded", Finding::Superseded),
+        ("moved", Finding::Moved),
+    ];
+    let findings = |cells: &[&str]| {
+        if cells[0] == "its members" {
+            return select(&of_members, cells[1]);
+        }
+        let mut findings = Vec::new();
+        for source in select(&sources, cells[0]) {
+            for relation in select(&relations, cells[1]) {
+                let leaders = select(&leaders, cells[2]).into_iter();
+                findings.extend(leaders.map(|leader| source(relation, leader)));
+            }
+        }
+        findings
+    };
 
     let mut stops = Vec::new();
     for row in rows("member") {
         let cells = Vec::from_iter(row.split('|').map(str::trim));
-        let answers = select(&select(&findings, cells[2])[0], cells[3]);
+        let found = findings(&cells[2..]);
         for situation in select(&situations, cells[1]) {
-            stops.extend(answers.iter().map(|finding| (situation, *finding)));
+            stops.extend(found.iter().map(|finding| (situation, *finding)));
         }
     }
 
     for (_, situation) in situations {
-        for (_, finding) in select(&findings, "any").concat() {
+        for finding in [findings(&["any"; 3]), select(&of_members, "any")].concat() {
             let is_stopped = judge(situation, finding) == Ruling::Stop;
             let is_listed = stops.contains(&(situation, finding));
             assert_eq!(is_stopped, is_listed, "{situation:?}, {finding:?}");
