@@ -12,6 +12,7 @@ use tokio_stream::StreamExt;
 use super::join::{set_join, with_one_configuration};
 use crate::harness::client::TIMEOUT;
 use crate::harness::cluster::{added, count, put, restore, same_everywhere, save};
+use crate::harness::files::corrupt_files;
 use crate::harness::shell::{run, text};
 use crate::harness::{Server, TempDir, eventually, rpc, wait_until};
 
@@ -88,10 +89,9 @@ async fn each_refused_start_leaves_the_data_as_it_was() {
     lone.assert_refuses("would become a second cluster");
 }
 
-#[tokio::test]
-async fn caller_neither_stops_a_single_member_nor_replaces_its_data() {
-    let dir = TempDir::new("caller");
-    let mut member = joined(&dir, 1).await.remove(0);
+/// Starts a single member with one key, and another cluster that lists its address.
+async fn claimed_member(dir: &TempDir) -> (Server, Server) {
+    let member = joined(dir, 1).await.remove(0);
     let other = Server::start(dir.path(), &[]);
     let add = format!(
         "kv member add victim --peer-urls={} --endpoints={} --command-timeout=60s",
@@ -100,6 +100,30 @@ async fn caller_neither_stops_a_single_member_nor_replaces_its_data() {
     );
     let output = run(&add, false);
     assert!(output.status.success(), "{}", text(&output));
+    (member, other)
+}
+
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn another_cluster_does_not_replace_damaged_data() {
+    let dir = TempDir::new("claimed");
+    let (mut member, other) = claimed_member(&dir).await;
+    member.stop();
+    corrupt_files(&member.data_dir().join("member/snap/db"));
+    set_join(&mut member, &other.peer_url());
+    member.assert_refuses("they belong to another cluster");
+
+    // Now the other cluster is only a caller, and the log no longer names a cluster.
+    corrupt_files(&member.data_dir().join("member/wal"));
+    let own = member.peer_url();
+    set_join(&mut member, &own);
+    member.assert_refuses("the other members cannot replace it");
+}
+
+#[tokio::test]
+async fn caller_neither_stops_a_single_member_nor_replaces_its_data() {
+    let dir = TempDir::new("caller");
+    let (mut member, other) = claimed_member(&dir).await;
 
     // The second request to this address shows that the member has judged the answers of the first round.
     let probe = TcpListener::bind("127.0.0.1:0").expect("a port");

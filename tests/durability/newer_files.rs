@@ -108,6 +108,15 @@ fn newer_tables_are_refused_although_their_catalog_is_unreadable() {
 }
 
 #[test]
+fn note_of_a_newer_version_starts_no_repair() {
+    let dir = TempDir::new("newer-note");
+    let mut server = Server::start(dir.path(), &[]);
+    server.stop();
+    fs::write(server.data_dir().join("member/repair"), "future.1\nreason").expect("a file");
+    server.assert_refuses("upgrade kv");
+}
+
+#[test]
 fn newer_snapshot_is_refused() {
     let dir = TempDir::new("newer-snapshot");
     let header = b"H\x02\0\0\0";

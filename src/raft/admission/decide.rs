@@ -79,6 +79,8 @@ pub enum Reply {
     Listed(KnownMember),
     /// The same, but that cluster was founded with another token.
     OtherToken(KnownMember),
+    /// The same, but the log of this member belongs to another cluster.
+    OtherCluster(KnownMember),
     NotListed(Reason),
     /// The member of the empty log was removed, and has no successor.
     Removed,
@@ -180,6 +182,8 @@ pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
         (_, _, NotAsked) if flags.is_alone => Ask(Question::Founders),
         (_, _, NotFounded) => Stop(NO_OTHERS.into()),
         (_, _, NotAsked | Founded) => Ask(Question::Address { retries: true }),
+        (Damaged | Outdated, _, OtherCluster(_)) => Stop("they belong to another cluster, and do not have its data".into()),
+        (_, _, OtherCluster(known)) => decide(files, flags, Listed(known)),
         (Damaged | Outdated | Replaced, _, Listed(known) | OtherToken(known))
             if known.has_run && !known.dispensable =>
         {

@@ -21,6 +21,7 @@ use kv_api::etcdserverpb::Member;
 use kv_api::kvpb::Join;
 use kv_base::{Fault, Reason};
 use kv_net::Url;
+use kv_storage::wal;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 
@@ -33,7 +34,9 @@ use self::newcomer::{LOG_INTERVAL, MAX_PAUSE, MIN_PAUSE, wait_for_disk};
 use self::repair::Repair;
 use crate::initial::Plan;
 use crate::node::Unstarted;
-use crate::{Environment, Identity, InitialCluster, InitialFlags, InitialState, Options};
+use crate::{
+    Environment, Identity, InitialCluster, InitialFlags, InitialState, Options, member_dirs,
+};
 
 /// etcd's message to a removed member.
 pub(crate) const REMOVED: &str = "the member has been permanently removed from the cluster";
@@ -220,7 +223,13 @@ impl Admission<'_> {
         } else {
             self.port.find().await
         };
+
+        let (_, log_dir, _) = member_dirs(&self.options.data_dir, self.options.wal_dir.as_deref());
+        let owner = wal::owner(&*self.environment.disk, &log_dir);
         match found {
+            Ok(known) if owner.is_some_and(|owner| owner.cluster_id != known.own.cluster_id) => {
+                Reply::OtherCluster(known)
+            }
             Ok(known)
                 if self.mode == Mode::New
                     && self.founder().is_ok_and(|own| !own.has_token_of(&known)) =>

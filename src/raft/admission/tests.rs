@@ -77,6 +77,7 @@ fn replies() -> Vec<(&'static str, Reply)> {
             "other token and never ran",
             Reply::OtherToken(known(false, true)),
         ),
+        ("other cluster", Reply::OtherCluster(known(true, true))),
         ("not listed", Reply::NotListed("".into())),
         ("removed", Reply::Removed),
         ("admitted", Reply::Admitted(OWN)),

@@ -139,9 +139,10 @@ impl PeerPort for Network<'_> {
             }
 
             let known = find_at(config, dialer, &callers).await?;
-            let own_cluster = self.logged_cluster_id().await;
-            let is_foreign = own_cluster.is_some_and(|id| id != known.own.cluster_id);
-            if is_foreign { found } else { Ok(known) }
+            // A member with files may have the only copy, so its log must name the caller's cluster.
+            let is_blank = self.listed.is_some();
+            let is_own = is_blank || self.logged_cluster_id().await == Some(known.own.cluster_id);
+            if is_own { Ok(known) } else { found }
         })
     }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use kv_base::{Fault, LocalCause, Reason, tables};
 use kv_storage::disk::Disk;
-use kv_storage::tables::successor;
+use kv_storage::tables::{check_format, successor};
 use kv_storage::{disk, wal};
 use tracing::{info, warn};
 
@@ -87,7 +87,6 @@ pub async fn start_if<F: Future<Output = Result<(), Fault>>>(
     match (note.filter(|_| !overrides_note), options.initial.state) {
         (None, _) => {}
         (Some(note), InitialState::Existing(Some(_))) => repair.save_files(&note)?,
-        (Some(note), _) if note.cause() == DIVERGED => return Err(Fault::Diverged(note.reason)),
         (Some(note), _) => return Err(Fault::Outdated(note.reason)),
     }
 
@@ -114,6 +113,7 @@ impl Repair {
 
     /// Reads what the directories contain. `now` is the wall clock time in milliseconds.
     pub(crate) fn files(&self, initial: &InitialFlags, now: i64) -> Result<Files, Fault> {
+        check_format(&*self.disk, &self.snap)?;
         let Some(note) = self.note()? else {
             if data_dir::is_blank(&*self.disk, &self.data_dir, Some(&self.wal))? {
                 return Ok(Files::Empty);
@@ -122,8 +122,15 @@ impl Repair {
                 .waiting_member(initial)
                 .map_or(Files::Data, Files::EmptyLog));
         };
-        if note.cause() == DIVERGED {
-            return Ok(Files::Diverged);
+        match note.cause() {
+            DAMAGED | OUTDATED | REMOVED => {}
+            DIVERGED => return Ok(Files::Diverged),
+            cause => {
+                return Err(Fault::Unsupported(format!(
+                    "{} has the unknown cause {cause:?}, probably from a newer version; upgrade kv",
+                    self.member.join(NOTE).display()
+                )));
+            }
         }
         warn!(
             error = note.reason,
