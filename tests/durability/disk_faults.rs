@@ -21,7 +21,9 @@ use tonic::{Code, Status};
 
 use crate::harness::files::{corrupt_files, files_below};
 use crate::harness::fuse_disk::LossyDisk;
-use crate::harness::{Server, TempDir, ask_until, block_on, eventually, shell, wait_until};
+use crate::harness::{
+    Server, TempDir, ask_until, block_on, eventually, free_port, shell, wait_until,
+};
 
 /// Puts keys `from..to` with `bytes` bytes each, until a put fails. Returns the number acknowledged, and the error.
 fn fill(server: &Server, from: usize, to: usize, bytes: usize) -> (usize, Option<Status>) {
@@ -380,6 +382,8 @@ fn joiner_with_a_nearly_full_disk_is_neither_ready_nor_listed_as_a_voter() {
 
     fs::write(&filler, vec![0; 104 << 20]).expect("space for the filler");
     joiner.add_flag("--name=joiner".into());
+    let metrics = format!("http://127.0.0.1:{}", free_port());
+    joiner.add_flag(format!("--listen-metrics-urls={metrics}"));
     joiner.spawn();
     ask_until(
         || joiner.log(),
@@ -387,6 +391,11 @@ fn joiner_with_a_nearly_full_disk_is_neither_ready_nor_listed_as_a_voter() {
     );
     assert!(wait_for_voters(1).contains("joiner"));
     assert!(!joiner.log().contains("ready to serve"));
+    let health = format!("curl -s --noproxy '*' {metrics}/health");
+    ask_until(
+        || shell::text(&shell::run(&health, false)),
+        |page| page.contains("NO VOTE"),
+    );
 
     fs::remove_file(&filler).expect("space again");
     joiner.wait_ready_or_end().expect("there is space");

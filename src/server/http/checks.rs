@@ -186,6 +186,10 @@ async fn unhealthy_reason(member: Option<&Member>, query: &str) -> Option<String
         warn!("serving /health false; no leader");
         return Some("RAFT NO LEADER".to_string());
     };
+    if !member.node.has_vote(member.identity().member_id) && !member.node.is_learner() {
+        warn!("serving /health false; this member has no vote yet");
+        return Some("NO VOTE".to_string());
+    }
     let error = member.node.read_index().await.err()?;
     warn!(error = %error, "serving /health false; the linearizable read failed");
     Some(format!("RANGE ERROR:{error}"))
