@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 
 use crate::harness::client::TIMEOUT;
 use crate::harness::cluster::{count, leader, member_id, put, same_everywhere};
-use crate::harness::files::corrupt_files;
+use crate::harness::files::files_below;
 use crate::harness::shell::{run, text};
 use crate::harness::tls::{Authority, files, secure};
 use crate::harness::{
@@ -450,7 +450,11 @@ async fn stale_join_allows_a_repair_but_no_new_member() {
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);
     let revision = eventually("a put", async || put(&servers[0], "key").await).await;
     servers[2].stop();
-    corrupt_files(&servers[2].data_dir().join("member/snap/db"));
+    for file in files_below(&servers[2].data_dir().join("member/wal")) {
+        if file.extension().is_some_and(|extension| extension == "wal") {
+            fs::remove_file(file).expect("a file");
+        }
+    }
     set_join(&mut servers[2], &format!("127.0.0.1:{}", free_port()));
     servers[2].restart();
     same_everywhere(&servers, revision).await;

@@ -104,6 +104,7 @@ fn newer_tables_are_refused_although_their_catalog_is_unreadable() {
         assert_eq!(fs::read_to_string(&file).expect("a file"), "1 90f599e3\n");
         fs::write(file, format!("2 {:08x}\n", crc32c(b"2"))).expect("a file");
         corrupt_files(&member.join("snap/db/catalog"));
+        fs::write(member.join("repair"), "damaged.1\nreason").expect("a file");
     });
 }
 

@@ -139,9 +139,12 @@ impl PeerPort for Network<'_> {
             }
 
             let known = find_at(config, dialer, &callers).await?;
-            // A member with files may have the only copy, so its log must name the caller's cluster.
+            // A member with files may have the only copy. It is not enough that a caller's cluster lists its address.
             let is_blank = self.listed.is_some();
-            let is_own = is_blank || self.logged_cluster_id().await == Some(known.own.cluster_id);
+            let is_own = match self.logged_cluster_id().await {
+                Some(id) => id == known.own.cluster_id,
+                None => is_blank || known.has_run,
+            };
             if is_own { Ok(known) } else { found }
         })
     }
