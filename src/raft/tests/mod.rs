@@ -8,6 +8,7 @@ mod isolation;
 mod join_flag;
 mod joining;
 mod leadership;
+mod levels;
 mod protocol;
 mod restarts;
 mod restore;
