@@ -47,9 +47,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: [sim injected-bugs, chaos join, crash bit-flips growth quota, soak memory overload, fuzz, parsers, archive, threads, portable]
+        suite: [sim injected-bugs, chaos join, crash bit-flips growth quota, soak memory overload, fuzz, parsers, archive, threads, portable, upgrade]
     steps:
       - uses: actions/checkout@v5
+        with: {fetch-depth: 0} # The upgrade suite builds an earlier version.
       - uses: actions/setup-go@v6
         with: {go-version: "1.26", cache: false}
       - uses: mamba-org/setup-micromamba@v2

@@ -1,25 +1,47 @@
 #!/usr/bin/env python3
 """Upgrades three members one at a time, and downgrades them again: tests/cluster/upgrade.py PREVIOUS CURRENT
 
-A client writes all the time. In every mix of the two binaries, each member becomes the leader once, and must have all
-acknowledged writes, the same hash, and the lease and the user from the start. Finally, each binary restores a backup
-of the other.
+A client writes all the time. In every mix of the two binaries, each member becomes the leader once, and gets all kinds
+of commands. It must have all acknowledged writes, the same hash, and the lease and the user from the start. Then each
+binary restores a backup of the other. Migrations and lease checkpoints get two mixed clusters of their own.
 """
 
 import http.client
 import json
 import os
+import re
 import sys
 import tempfile
 import threading
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
-from launcher import Member, initial_cluster, log_tail, post, run, until
+from launcher import DIRECT, Member, initial_cluster, log_tail, post, run, until
 
 # The members keep few log entries, so a member that misses this many writes needs a snapshot.
 MISSED_WRITES = 100
-FLAGS = ["--snapshot-count=20", "--snapshot-catchup-entries=5"]
+FLAGS = ["--snapshot-count=20", "--snapshot-catchup-entries=5", "--bcrypt-cost=4", "--enable-v2",
+         "--feature-gates=LeaseCheckpoint=true"]
+
+# A leader writes the first checkpoint of a lease after 300 seconds.
+CHECKPOINT_TIMEOUT = 400
+
+USER_COMMANDS = """
+user add root:secret
+user grant-role root root
+role add app
+role grant-permission app readwrite app/ --prefix
+user add bob:secret
+user grant-role bob app
+auth enable
+put app/key value --user=bob:secret
+auth disable --user=root:secret
+role revoke-permission app app/ --prefix
+user revoke-role bob app
+role delete app
+user delete bob
+user delete root
+"""
 
 
 class Server(Member):
@@ -34,6 +56,13 @@ class Server(Member):
 
     def status(self):
         return json.loads(self.ctl("endpoint", "status", "-w", "json"))[0]["Status"]
+
+    def get(self, path):
+        with DIRECT.open(self.url + path, timeout=10) as response:
+            return response.read().decode()
+
+    def applied_kinds(self):
+        return set(re.findall(r'apply_duration_seconds_count\{.*op="(\w+)"', self.get("/metrics")))
 
 
 class Writer(threading.Thread):
@@ -80,11 +109,47 @@ def transfer_leadership(members, to):
     return False
 
 
+def send_commands(member):
+    """Causes each kind of log entry, except for those of `migrate_and_checkpoint`."""
+    def call(path, **request):
+        return post(member.url, path, **request)
+
+    v2 = os.environ | {"ETCDCTL_API": "2"}
+    run(member.binary, "ctl", f"--endpoints={member.url}", "set", "/expiring", "value", "--ttl=1", env=v2)
+    call("kv/put", key=b"expiring", lease=call("lease/grant", TTL=3)["ID"])
+    call("lease/revoke", ID=call("lease/grant", TTL=60)["ID"])
+
+    call("kv/txn", compare=[{"key": b"txn", "version": 0}], success=[{"request_put": {"key": b"txn"}}])
+    deleted = call("kv/deleterange", key=b"txn")
+    call("kv/compaction", revision=deleted["header"]["revision"])
+    for action in ["ACTIVATE", "DEACTIVATE"]:
+        call("maintenance/alarm", action=action, alarm="NOSPACE", memberID=1)
+
+    call("auth/user/changepw", name="alice", password="other")
+    for line in USER_COMMANDS.strip().splitlines():
+        member.ctl(*line.split())
+
+    learner = until(lambda: call("cluster/member/add", peerURLs=["http://127.0.0.1:1"], isLearner=True))["member"]
+    call("cluster/member/update", ID=learner["ID"], peerURLs=["http://127.0.0.1:2"])
+    call("cluster/member/remove", ID=learner["ID"])
+    until(lambda: call("maintenance/downgrade", action="ENABLE", version="3.6"))
+    call("maintenance/downgrade", action="CANCEL")
+    until(lambda: not member.ctl("get", "expiring") and "expiring" not in member.get("/v2/keys/"))
+
+
 def check_cluster(members, writer, lease):
-    for member in members:
+    for member, follower in zip(members, members[1:] + members[:1]):
         until(lambda: transfer_leadership(members, member))
+        send_commands(follower)
         writer.wait_for_writes(10)
         check_data(member, list(writer.acknowledged), lease)
+    check_equal(members)
+
+
+def check_equal(members):
+    for member in members:
+        # The leader compares a hash of all that the entries have stored.
+        assert "members have different data" not in member.log.read_text(), f"{member.name} has found a difference"
     revision = members[0].status()["header"]["revision"]
     hashkv = ["endpoint", "hashkv", f"--rev={revision}", "-w", "json"]
     hashes = [json.loads(until(lambda: member.ctl(*hashkv)))[0]["HashKV"]["hash"] for member in members]
@@ -142,13 +207,38 @@ def upgrade_and_downgrade(members, previous, current):
     print("each binary restores the backup of the other")
 
 
+def migrate_and_checkpoint(members, previous, current):
+    """Moves data between two mixed clusters, and back. Each binary leads one of them."""
+    clusters = [members[:2], members[2:]]
+    for cluster, binaries in zip(clusters, [(previous, current), (current, previous)]):
+        for member, binary in zip(cluster, binaries):
+            member.start(binary, cluster)
+        until(lambda: transfer_leadership(cluster, cluster[0]))
+
+    one, other = (cluster[0] for cluster in clusters)
+    for source, target in [(one, other), (other, one)]:
+        lease = source.ctl("lease", "grant", "3600").split()[1]
+        source.ctl("put", source.name, "value", f"--lease={lease}")
+        source.ctl("user", "add", f"{source.name}:secret")
+        run(target.binary, "adopt", "follow", f"--from={source.url}", f"--to={target.url}", "--cut-over")
+
+    wanted = {"Follow", "LeaseCheckpoint", "ClusterVersionSet", "ClusterMemberAttrSet"}
+    for member in members:
+        until(lambda: wanted <= member.applied_kinds(), CHECKPOINT_TIMEOUT)
+    for cluster in clusters:
+        check_equal(cluster)
+    print("mixed clusters apply migrations and lease checkpoints")
+
+
 def main(previous, current):
     for name in [name for name in os.environ if name.startswith("ETCD")]:
         del os.environ[name]
     with tempfile.TemporaryDirectory() as directory:
-        members = [Server(Path(directory), f"m{number + 1}") for number in range(3)]
+        members = [Server(Path(directory), f"m{number + 1}") for number in range(7)]
         try:
-            upgrade_and_downgrade(members, os.path.abspath(previous), os.path.abspath(current))
+            binaries = os.path.abspath(previous), os.path.abspath(current)
+            upgrade_and_downgrade(members[:3], *binaries)
+            migrate_and_checkpoint(members[3:], *binaries)
         except Exception:
             for log in sorted(Path(directory).glob("*.log")):
                 print(f"== {log.name}", log_tail(log), sep="\n")
