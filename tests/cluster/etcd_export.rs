@@ -157,7 +157,7 @@ fn the_client_chooses_the_format_of_a_snapshot_before_the_server() {
         "./etcdctl snapshot save s.db",
         "kv snapshot save s.db",
         "kv snapshot save s.db --format=etcd",
-        "./etcdctl snapshot save s.db --format=kv",
+        "kv snapshot save s.db --format=kv",
     ];
     for (flags, wanted) in [
         (&[][..], [true, false, true, false]),

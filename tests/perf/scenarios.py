@@ -242,7 +242,7 @@ def hash_kv(trial, server):
 
 def snapshots(trial, server):
     file = server.directory / "snapshot"
-    formats = {"native": "kv", "etcd": "etcd"} if trial.spec.name == "kv" else {"native": "etcd"}
+    formats = {"native": "kv", "etcd": "etcd"} if trial.spec.name == "kv" else {"native": "kv"}
     for figure, form in formats.items():
         with trial.timed(f"snapshot.{figure}"):
             tools.run(*trial.tools.ctl(server, "snapshot", "save", file, f"--format={form}"))

@@ -51,19 +51,19 @@ enum Command {
 struct Save {
     path: OsString,
 
-    /// Format of the file: `kv`, or `etcd`, which etcd 3.5 to 3.7 can restore too (default: `kv`; as etcdctl, the server chooses)
-    #[arg(long, value_name = "FORMAT", help_heading = OWN)]
-    format: Option<String>,
+    /// Format of the file: `kv` is the server's own, and `etcd` can be restored by etcd 3.5 to 3.7 and by kv
+    #[arg(long, value_name = "FORMAT", default_value = "kv", help_heading = OWN)]
+    format: String,
 }
 
 impl Snapshot {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let Command::Save(Save { path, format }) = self.command;
-        let format = match (format.as_deref(), context.voice) {
-            (None, Voice::Etcd) => None,
-            (None, Voice::Own) | (Some("kv"), _) => Some("kv"),
-            (Some("etcd"), _) => Some("etcd"),
-            (Some(format), _) => {
+        let format = match (&format[..], context.voice) {
+            ("kv", Voice::Etcd) => None,
+            ("kv", Voice::Own) => Some("kv"),
+            ("etcd", _) => Some("etcd"),
+            _ => {
                 return Err(Failure::args(format!(
                     "unknown snapshot format {format:?}: use kv or etcd"
                 )));
