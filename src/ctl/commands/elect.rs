@@ -14,7 +14,7 @@ use crate::context::Context;
 /// Session TTL: a leader that crashes keeps its leadership for up to this long.
 const TTL: Duration = Duration::from_secs(60);
 
-/// Become the leader among clients, or follow who leads
+/// Become the leader among clients, or watch the current leader
 ///
 /// It waits until it leads, publishes the proposal as its value, and leads until Ctrl-C. The leader of the cluster does
 /// not change.

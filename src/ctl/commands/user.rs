@@ -17,7 +17,7 @@ use crate::tables::CONCURRENT_REQUESTS;
 
 const COLUMNS: [Column; 2] = [Column::Name("USER"), Column::Text("ROLES")];
 
-/// Manage who may log in
+/// Manage users and their passwords
 #[derive(Debug, Args)]
 pub(crate) struct User {
     #[command(subcommand)]
