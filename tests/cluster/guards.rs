@@ -4,6 +4,7 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 
+use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv_api::etcdserverpb::watch_client::WatchClient;
 use kv_api::etcdserverpb::{StatusRequest, WatchCreateRequest};
@@ -244,4 +245,30 @@ async fn resumed_watch_notices_the_recovery_from_a_lagging_survivor() {
         assert!(is_compacted(server, seen + 1).await);
         assert!(!is_compacted(server, new).await);
     }
+}
+
+/// The log before the recovery is too large for one message, so a joiner could apply only a part of it.
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn member_joins_a_forced_cluster_with_a_long_log() {
+    let dir = TempDir::new("forced-long-log");
+    let mut servers = Server::start_cluster(dir.path(), 1, &[]);
+    let mut kv = KvClient::new(servers[0].channel());
+    for _ in 0..12 {
+        eventually("a put", async || {
+            kv.put(rpc::put_random("large", 500_000)).await
+        })
+        .await;
+    }
+
+    servers[0].kill();
+    servers[0].add_flag(FORCE.into());
+    servers[0].restart();
+
+    let mut joiner = added(&dir, &servers, &[]).await;
+    joiner.restart();
+    assert_eq!(
+        eventually("a count", async || count(&joiner).await).await,
+        1
+    );
 }

@@ -200,12 +200,22 @@ impl Node {
         opened.found_alone()?;
         opened.log.forget_leader();
 
+        // A new member that replayed the log from its beginning would take the former incarnation, and then reject this
+        // member. The log is checked besides the flag, because a forced start may have been killed.
+        let was_forced = opened.standing.is_forcing || opened.standing.cluster.is_forced();
+        let (_, purged) = opened.log.bounds();
+        let begins_with_former_cluster = was_forced && purged.is_none();
+
         let node = Node::assemble(config, options, environment, opened).await?;
-        if is_forced {
+        if is_forced || begins_with_former_cluster {
             // Wait until the membership of `--force-new-cluster` is applied. Only then are the former members rejected.
             // Before that, a former leader could append further entries.
             node.apply_until(node.0.log.last_index()).await;
         }
+        if begins_with_former_cluster && node.cluster().is_forced() {
+            purger::purge_applied(&node).await;
+        }
+
         // Start the tasks that use the membership last: with `--force-new-cluster`, it contained the former members
         // until now.
         let tasks = &node.0.tasks;

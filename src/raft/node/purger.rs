@@ -39,7 +39,7 @@ impl Purger {
         let mut appended = 0;
         while self.purge().await.is_ok() {
             tokio::time::sleep(SNAPSHOT_PAUSE).await;
-            let snapshot = self.snapshot();
+            let snapshot = snapshot_index(&self.node);
             let due = applied.wait_for(|applied| {
                 applied.index >= snapshot.saturating_add(options.snapshot_count.max(1))
                     || log.appended() - appended >= options.tables.bytes as u64
@@ -48,34 +48,13 @@ impl Purger {
             // A member with a low disk may get no further entries that make a snapshot due.
             if is_due || self.node.is_disk_low() && self.node.state().index() > snapshot {
                 appended = log.appended();
-                self.take_snapshot().await;
+                take_snapshot(&self.node).await;
             }
         }
-    }
-
-    async fn take_snapshot(&self) {
-        let (raft, applied) = (self.node.raft(), self.node.state().index());
-        info!(
-            "local-member-id" = format!("{:x}", self.node.identity().member_id),
-            "local-member-applied-index" = applied,
-            "triggering snapshot"
-        );
-        // openraft builds one snapshot at a time, and ignores triggers meanwhile.
-        while self.snapshot() < applied {
-            if raft.trigger().snapshot().await.is_err() {
-                return;
-            }
-            let is_saved = |report: &RaftMetrics<Types>| report.snapshot.index() >= Some(applied);
-            let _ = raft
-                .wait(Some(SNAPSHOT_PAUSE))
-                .metrics(is_saved, "snapshot")
-                .await;
-        }
-        info!("snapshot-index" = self.snapshot(), "saved snapshot to disk");
     }
 
     async fn purge(&self) -> Result<(), Ended<Types>> {
-        let (log, snapshot) = (self.node.log(), self.snapshot());
+        let (log, snapshot) = (self.node.log(), snapshot_index(&self.node));
         // The log may grow to the size of the data, because a snapshot is cheaper to send only then.
         let limit = self.node.tables().size().max(self.options.kept_log_bytes);
         let surplus = log
@@ -98,11 +77,50 @@ impl Purger {
         }
         Ok(())
     }
+}
 
-    /// The last entry that openraft's last snapshot covers, or 0.
-    fn snapshot(&self) -> u64 {
-        let metrics = self.node.raft().data_metrics();
-        let snapshot = metrics.borrow_watched().snapshot;
-        snapshot.index().unwrap_or(0)
+/// Purges the applied entries, so that each new member begins with a snapshot. Returns early if the node stops.
+pub(super) async fn purge_applied(node: &Node) {
+    take_snapshot(node).await;
+
+    let upto = snapshot_index(node);
+    let is_purged = |report: &RaftMetrics<Types>| report.purged.index() >= Some(upto);
+    if node.raft().trigger().purge_log(upto).await.is_ok() {
+        node.raft()
+            .wait(None)
+            .metrics(is_purged, "purge")
+            .await
+            .ok();
     }
+}
+
+async fn take_snapshot(node: &Node) {
+    let (raft, applied) = (node.raft(), node.state().index());
+    info!(
+        "local-member-id" = format!("{:x}", node.identity().member_id),
+        "local-member-applied-index" = applied,
+        "triggering snapshot"
+    );
+    // openraft builds one snapshot at a time, and ignores triggers meanwhile.
+    while snapshot_index(node) < applied {
+        if raft.trigger().snapshot().await.is_err() {
+            return;
+        }
+        let is_saved = |report: &RaftMetrics<Types>| report.snapshot.index() >= Some(applied);
+        let _ = raft
+            .wait(Some(SNAPSHOT_PAUSE))
+            .metrics(is_saved, "snapshot")
+            .await;
+    }
+    info!(
+        "snapshot-index" = snapshot_index(node),
+        "saved snapshot to disk"
+    );
+}
+
+/// The last entry that openraft's last snapshot covers, or 0.
+fn snapshot_index(node: &Node) -> u64 {
+    let metrics = node.raft().data_metrics();
+    let snapshot = metrics.borrow_watched().snapshot;
+    snapshot.index().unwrap_or(0)
 }
