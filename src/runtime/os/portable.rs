@@ -11,6 +11,7 @@ use std::time::Duration;
 use std::{env, fs, io};
 
 use rustix::process::Pid;
+use socket2::SockRef;
 use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System};
 
 use super::{Process, Usage};
@@ -156,4 +157,8 @@ pub fn set_ack_timeout(_socket: &impl AsFd, _timeout: Duration) -> io::Result<()
     Ok(())
 }
 
-pub fn limit_unsent_bytes(_socket: &impl AsFd, _bytes: u32) {}
+/// This also limits the bytes in flight, so a distant client reads more slowly.
+pub fn limit_unsent_bytes(socket: &impl AsFd, bytes: u32) {
+    let socket = SockRef::from(socket);
+    socket.set_send_buffer_size(bytes as usize).ok();
+}
