@@ -153,10 +153,14 @@ class Callgrind(Server):
 
 
 ALLOCATE = re.compile(r"mi_(malloc|zalloc|calloc|realloc|rezalloc)\w*$")
+# Rust calls mimalloc through these functions, unless they are inlined.
+RUST_ALLOCATE = re.compile(r".*__rust_(alloc|alloc_zeroed|realloc)$")
+# A turn ends after a millisecond of work, so a slower machine has more turns for each request.
+BY_THE_CLOCK = "kv_overload::turns::Turns::wait"
 
 
 def allocations(text):
-    """Calls of mimalloc from outside it, in a callgrind file with compressed names."""
+    """Calls of the allocator that do not depend on the clock, in a callgrind file with compressed names."""
     names, caller, callee, total = {}, "", "", 0
 
     def name(word):
@@ -170,8 +174,11 @@ def allocations(text):
             caller = name(line[3:])
         elif line.startswith("cfn="):
             callee = name(line[4:])
-        elif line.startswith("calls=") and ALLOCATE.match(callee) and not caller.startswith(("mi_", "_mi_")):
-            total += int(line[6:].split()[0])
+        elif line.startswith("calls="):
+            allocates = ALLOCATE.match(callee) or RUST_ALLOCATE.match(callee)
+            is_inside = caller.startswith(("mi_", "_mi_")) or RUST_ALLOCATE.match(caller)
+            if allocates and not is_inside and not caller.startswith(BY_THE_CLOCK):
+                total += int(line[6:].split()[0])
     return total
 
 

@@ -78,6 +78,13 @@ class Suite(unittest.TestCase):
         method = "".join(filter(None, report.method(Results(raw(trial("puts", "kv"), older)))))
         self.assertIn("All loads come from `kv bench`", method)
 
+    def test_allocations_for_turns_are_not_counted(self):
+        text = "\n".join([
+            "fn=(1) work", "cfn=(2) __rustc::__rust_alloc", "calls=3 0", f"fn=(3) {guards.BY_THE_CLOCK}", "cfn=(2)", "calls=4 0",
+            "fn=(2)", "cfn=(4) mi_malloc_aligned", "calls=7 0",
+        ])
+        self.assertEqual(guards.allocations(text), 3)
+
     def test_allocations_are_counted_from_outside_the_allocator(self):
         text = "\n".join([
             "fn=(1) work", "cfn=(2) mi_malloc_aligned", "calls=3 0", "1 30", "cfn=(3) mi_free", "calls=9 0", "1 9",
