@@ -57,12 +57,14 @@ impl Check {
         let shown = self.path.display().to_string();
         let found = self.path.metadata();
         let found = found.map_err(|error| Reason::open(&shown, &error))?;
+
         if found.is_file() && is_certificate(&self.path) {
             let checked = tls::check_certificate(&shown, &globals.key, &globals.cacert);
             let context = format!("kv rejects {shown}");
             if let Some(why) = checked.map_err(|reason| reason.context(&context))? {
                 return Err(Failure::caused(why.cause.map(Cause::Tls), why.text).context(context));
             }
+
             let rest = if globals.key.is_empty() || globals.cacert.is_empty() {
                 " For a full check, add --key and --cacert."
             } else {
@@ -76,6 +78,7 @@ impl Check {
             let report = format!("kv accepts {shown}{limit}.{rest}");
             return reporter.result(&report, json!({ "path": shown, "report": report }));
         }
+
         let bar = progress::time(Voice::Own, format!("reading {shown}"));
         let report = if found.is_dir() {
             directory(&Dirs {
@@ -87,6 +90,7 @@ impl Check {
             file(&self.path)
         };
         bar.finish_and_clear();
+
         let report = report
             .map_err(|fault| Reason::from(fault).context(format!("cannot import {shown}")))?;
         let report = format!("{shown} {}", report.join("\n"));
@@ -116,6 +120,7 @@ async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
             own.display()
         )]);
     }
+
     let lock = database::lock(&dirs.data.join(DATABASE));
     let is_running = matches!(lock, Err(Fault::InUse(_)));
     if !dirs.has_etcd_files() {
@@ -127,6 +132,7 @@ async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     // Release the database lock now. Holding it would delay an etcd that is restarted during the check.
     drop(lock);
     dirs::check_target(dirs)?;
+
     let read = || {
         let directory = EtcdDirectory::read(&dirs.data, &dirs.etcd_wal(), Rules::default())?;
         ambiguity::check(&directory, is_running).map(|()| directory)
@@ -134,18 +140,25 @@ async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     let retries = if is_running { ATTEMPTS - 1 } else { 0 };
     let mut directory = (0..retries).fold(read(), |last, _| last.or_else(|_| read()))?;
     directory.log.is_torn &= !is_running;
+
     let EtcdDirectory { database, log, .. } = &directory;
     let contents = (!is_running).then(|| database.read(&mut |_, _| Ok(())));
     let contents = contents.transpose()?;
     let needed = import::needed_bytes(&directory, contents.as_ref());
-    let free = import::check_space(dirs, needed).map_err(|fault| if is_running { Fault::NoResource(reason!(
+    let explain = |fault: Fault| {
+        if !is_running {
+            return fault;
+        }
+        Fault::NoResource(reason!(
             "{fault}. While etcd runs, this includes its free pages: defragment it, or check a snapshot"
         ))
-} else { fault
-})?;
+    };
+    let free = import::check_space(dirs, needed).map_err(explain)?;
+
     let mut report = describe(database, contents.as_ref());
     let members = directory.members.current.len();
-    let (member, cluster) = (log.metadata.member_id, log.metadata.cluster_id);
+    let member = log.metadata.member_id;
+    let cluster = log.metadata.cluster_id;
     report.push(row(
         "Member",
         format!("{member:x} of cluster {cluster:x}; members: {members}"),
@@ -158,6 +171,7 @@ async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     report.extend(estimates(database, contents.as_ref(), needed, free));
     let warnings = import::warnings(&directory).into_iter();
     report.extend(warnings.map(|warning| row("Warning", warning)));
+
     // The data directory has no certificates, so ask the running etcd for its peer certificate.
     let own = directory.members.current.get(&member);
     let urls = own
@@ -175,6 +189,7 @@ async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
             report.push(row("Warning", warning.into()));
         }
     }
+
     report.push(match members {
         1 => "Stop etcd, and start `kv server` with the same flags.".into(),
         _ => "Stop etcd on all members, and start `kv server` on each with the same flags.".into(),
@@ -190,6 +205,7 @@ fn file(path: &Path) -> Result<Vec<String>, Fault> {
             "it is not a snapshot or a database of etcd".into(),
         ));
     }
+
     let _lock = database::lock(path)?;
     if let Some(digest) = saved.digest()
         && saved.compute_digest().map_err(unreadable)? != digest
@@ -199,12 +215,15 @@ fn file(path: &Path) -> Result<Vec<String>, Fault> {
             "its SHA-256 is wrong",
         ));
     }
+
     let database = Database::open(path)?;
     database.check_without_log()?;
     let contents = database.read(&mut |_, _| Ok(()))?;
+
     let mut report = describe(&database, Some(&contents));
     let needed = import::table_bytes(&database, Some(&contents));
     report.extend(estimates(&database, Some(&contents), needed, None));
+
     let mut restore = format!("kv utl snapshot restore {} --data-dir=DIR", path.display());
     if saved.digest().is_none() {
         let warning = "without a SHA-256, a changed byte in a key or a value goes unnoticed. A database also lacks the last \
@@ -255,6 +274,7 @@ fn estimates(
     };
     let seconds = 1 + bytes / BYTES_PER_SECOND + records / RECORDS_PER_SECOND;
     let time = format_duration(Duration::from_secs(seconds));
+
     let free = free.map(|free| format!("; {} are free", human_size(free)));
     [
         row(

@@ -78,6 +78,7 @@ impl Plan {
             .cluster()
             .list(Default::default())
             .await?;
+
         let settings = context.settings()?.clone();
         let cluster = Cluster::sample(&settings.config).await;
         if cluster.runs_kv() {
@@ -85,6 +86,7 @@ impl Plan {
                 "This cluster already runs kv. To return to etcd, see `kv utl export --help`.";
             return print(text, &[], context);
         }
+
         let members = members(&cluster, &settings.config).await;
         let mut text = format!("{}\n", cluster.summary().replace(char::is_control, "?"));
         let mut problems = Vec::new();
@@ -105,15 +107,13 @@ impl Plan {
             );
             problems.extend(member.certificate_problems(members.len() > 1));
         }
+
         problems.extend(own_certificate_problem(&settings.config));
         if cluster.leader().is_none() {
             problems.push("The cluster has no leader; run `kv doctor`.".into());
         }
-        if cluster
-            .alarms
-            .iter()
-            .any(|alarm| alarm.alarm() != AlarmType::None)
-        {
+        let mut alarms = cluster.alarms.iter();
+        if alarms.any(|alarm| alarm.alarm() != AlarmType::None) {
             problems.push(
                 "An alarm is raised, and would also block writes to kv; run `kv doctor`.".into(),
             );
@@ -142,6 +142,7 @@ fn next_steps(members: &[Member]) -> String {
     for member in members {
         text += &format!("  {}:  {}\n", quote(&member.name), member.check_command());
     }
+
     let lacks_dir = |member: &Member| member.flags().data_dir.is_empty();
     if members.iter().any(lacks_dir) {
         text += &format!("Replace {NO_DIR} with the member's data directory.\n");
@@ -192,6 +193,7 @@ impl Member {
                 "kv reads the files of etcd 3.4 to 3.7; change to one of these versions.".into(),
             );
         }
+
         match flags::parse(self.args.as_deref()?) {
             Ok(Request::Run(values)) if values.force_new_cluster => {
                 Some("a restart would remove the other members; remove --force-new-cluster.".into())
@@ -229,6 +231,7 @@ impl Member {
                     None => return None,
                 },
             };
+
             let text = format!(
                 "kv would reject the peer certificate of {} at {url}: {reason}.",
                 self.name
@@ -288,6 +291,7 @@ async fn members(cluster: &Cluster, config: &Config) -> Vec<Member> {
             peer_url: member.peer_urls.join(","),
             ..Member::default()
         };
+
         if let Some((node, status)) = cluster
             .alive()
             .find(|(node, _)| node.id() == Some(member.id))
@@ -307,6 +311,7 @@ async fn members(cluster: &Cluster, config: &Config) -> Vec<Member> {
         }
         found
     });
+
     let mut members = join_all(inspected).await;
     members.sort_by(|a, b| a.name.cmp(&b.name));
     members

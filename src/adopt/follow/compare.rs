@@ -29,7 +29,9 @@ pub(crate) async fn compare(source: &Side, target: &Side, revision: i64) -> Resu
     if ours.is_some() && ours == theirs {
         return Ok(());
     }
-    let (mut key, mut limit) = (vec![0], FIRST_PAGE_KEYS);
+
+    let mut key = vec![0];
+    let mut limit = FIRST_PAGE_KEYS;
     loop {
         let request = RangeRequest {
             key,
@@ -38,6 +40,7 @@ pub(crate) async fn compare(source: &Side, target: &Side, revision: i64) -> Resu
         };
         let (ours, theirs) =
             tokio::try_join!(source.range(request.clone()), target.range(request))?;
+
         let mut pairs = (0..limit).map(|at| (ours.kvs.get(at), theirs.kvs.get(at)));
         if let Some((ours, theirs)) = pairs.find(|(ours, theirs)| ours != theirs) {
             let key = ours.into_iter().chain(theirs).map(|kv| &kv.key).min();
@@ -48,6 +51,7 @@ pub(crate) async fn compare(source: &Side, target: &Side, revision: i64) -> Resu
                 format!("the key \"{key}\" at revision {revision}"),
             ));
         }
+
         let Some(last) = ours.kvs.last().filter(|_| ours.more || theirs.more) else {
             return Ok(());
         };

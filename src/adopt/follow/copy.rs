@@ -56,6 +56,7 @@ impl Snapshot {
             is_complete: false,
         };
         save(source, &path).await?;
+
         let reader = blocking(move || {
             let read = || {
                 let database = Database::open(&path, Duration::ZERO)?;
@@ -71,12 +72,14 @@ impl Snapshot {
         });
         // The reader thread ends at the end of the file, or when `snapshot` is dropped.
         task::detach("snapshot reader", reader);
+
         let head = snapshot.head().await?;
         Ok((snapshot, head))
     }
 
     async fn head(&mut self) -> Result<Head> {
-        let (tables, mut has_v2) = (Memory::default(), false);
+        let tables = Memory::default();
+        let mut has_v2 = false;
         while self.held.is_empty()
             && let Some(mut batch) = self.batch().await?
         {
@@ -87,6 +90,7 @@ impl Snapshot {
             batch.writes.retain(is_needed);
             tables.commit(&batch);
         }
+
         if has_v2 {
             kv_cmdline::remark("Warning: the source has data of the v2 API, which is not copied.");
         }
@@ -134,10 +138,12 @@ pub async fn save(source: &Side, path: &Path) -> Result<()> {
         let reason = Reason::os(&error).context(context);
         Stop::fatal(reason.map(|text| text + advice))
     };
+
     fs::remove_file(path).ok();
     let mut options = fs::File::options();
     let file = options.write(true).create_new(true).mode(0o600).open(path);
     let mut file = file.map_err(unwritable)?;
+
     let maintenance = source.client.with_timeout(None).maintenance();
     let mut stream = source.check(maintenance.snapshot(Some("kv")).await)?;
     let bar = progress::bytes(Voice::Own, "downloading", 0);

@@ -106,7 +106,9 @@ impl Follower {
     /// Fails unless both clusters have the same data at the destination's revision, and the source has not compacted
     /// the changes after it.
     pub(crate) async fn check_common_history(&self) -> Result<()> {
-        let (source, target, revision) = (&self.source, &self.target, self.revision());
+        let source = &self.source;
+        let target = &self.target;
+        let revision = self.revision();
         self.source_revision().await?;
         if source.has_compacted(revision).await? {
             return Err(Stop::fatal(format!(
@@ -119,7 +121,8 @@ impl Follower {
 
     /// Returns the source cluster's revision. Fails if the destination cluster has a higher one.
     async fn source_revision(&self) -> Result<i64> {
-        let (ours, theirs) = (self.source.revision().await?, self.revision());
+        let ours = self.source.revision().await?;
+        let theirs = self.revision();
         if ours < theirs {
             return Err(Stop::fatal(format!(
                 "{} is at revision {theirs}, ahead of {} at {ours}, so it is no copy. Check the order of --from and \
@@ -140,6 +143,7 @@ impl Follower {
         if self.revision() > 1 && !self.source.has_compacted(self.revision()).await? {
             return Ok(());
         }
+
         say(
             self.reporter,
             format_args!("Copying a snapshot of {} to {}.", self.source, self.target),
@@ -148,8 +152,10 @@ impl Follower {
         let (mut snapshot, head) = Snapshot::download(&self.source).await?;
         // Copy the users before the keys, so that their permissions protect the keys from the start.
         self.replace_users(head.users).await?;
+
         let bar = progress::time(Voice::Own, "copying".into());
-        let (start, mut pending) = (self.revision(), Vec::new());
+        let start = self.revision();
+        let mut pending = Vec::new();
         while let Some(records) = snapshot.next().await? {
             pending.extend(
                 records
@@ -164,6 +170,7 @@ impl Follower {
                 .await?;
             bar.set_message(format!("copying: revision {} of {newest}", self.revision()));
         }
+
         self.append(pending, head.compacted).await?;
         bar.finish_and_clear();
         self.compact(head.compacted).await
@@ -172,11 +179,10 @@ impl Follower {
     /// Copies changes, and compares the clusters periodically. Returns when a cut-over is requested, a comparison has
     /// succeeded, and the destination cluster has nearly caught up.
     pub(crate) async fn follow_until(&mut self, cut_over: &Trigger) -> Result<()> {
-        let (source, target, revision) = (
-            self.source.clone(),
-            self.target.clone(),
-            self.revision.clone(),
-        );
+        let source = self.source.clone();
+        let target = self.target.clone();
+        let revision = self.revision.clone();
+
         say(
             self.reporter,
             format_args!("Following {source} from revision {}.", revision.get()),
@@ -187,6 +193,7 @@ impl Follower {
                 format_args!("To cut over:  kill -USR1 {}", std::process::id()),
             );
         }
+
         let is_verified = Cell::new(false);
         let compare = compare_periodically(
             (&source, &target),
@@ -195,16 +202,19 @@ impl Follower {
             cut_over,
             self.reporter,
         );
+
         let is_due = || cut_over.is_set.get() && is_verified.get();
         let follow = async {
             let mut has_reported_lag = false;
             loop {
                 let was_due = is_due();
                 self.catch_up().await?;
+
                 let start = Instant::now();
                 self.poll_compaction().await?;
                 self.poll_leases().await?;
                 self.poll_users().await?;
+
                 let polled = Instant::now();
                 self.catch_up().await?;
                 if was_due && polled.elapsed() < MAX_CATCH_UP {
@@ -216,6 +226,7 @@ impl Follower {
                         "The cut-over waits until the copy keeps up with the source.",
                     );
                 }
+
                 let next_poll = polled + POLL_PAUSE.max((polled - start) * PAUSE_FACTOR);
                 while !is_due() && Instant::now() < next_poll {
                     tokio::select! {
@@ -226,6 +237,7 @@ impl Follower {
                 }
             }
         };
+
         tokio::select! {
             outcome = compare => outcome,
             outcome = follow => outcome,
@@ -265,7 +277,9 @@ impl Follower {
                 self.source
             )));
         }
-        if !self.poll_users().await? && self.is_kv && self.retired.is_none() {
+
+        let has_auth_revision = self.poll_users().await?;
+        if !has_auth_revision && self.is_kv && self.retired.is_none() {
             self.copy_unversioned_users().await?;
         }
         Ok(())
@@ -275,10 +289,8 @@ impl Follower {
     /// took over.
     async fn check_retirement(&self) -> Result<()> {
         let fences = self.source.fences().await?.into_iter();
-        if fences
-            .filter(|fence| fence.stage == Stage::Retired)
-            .eq(self.retired)
-        {
+        let retirements = fences.filter(|fence| fence.stage == Stage::Retired);
+        if retirements.eq(self.retired) {
             Ok(())
         } else {
             Err(Stop::retry(format!(
@@ -331,7 +343,9 @@ impl Follower {
 
     /// Applies a response of the watch, together with those that have already arrived after it.
     async fn apply(&mut self, first: Option<kv_client::Result<WatchResponse>>) -> Result<()> {
-        let (mut next, mut records, mut bytes) = (Some(first), Vec::<FollowRecord>::new(), 0);
+        let mut next = Some(first);
+        let mut records = Vec::<FollowRecord>::new();
+        let mut bytes = 0;
         while let Some(response) = next.take() {
             let response = self
                 .source
@@ -345,6 +359,7 @@ impl Follower {
                 let failure = Failure::caused(Cause::from_remote(reason), reason);
                 return Err(Stop::Retry(failure.context(context)));
             }
+
             bytes += response.encoded_len();
             for kv in response.events.into_iter().filter_map(|event| event.kv) {
                 let last = records.last();
@@ -363,10 +378,12 @@ impl Follower {
                 self.leases.remove(&kv.lease);
                 records.push(FollowRecord { sub, kv: Some(kv) });
             }
+
             if bytes < STEP_BYTES {
                 next = self.watcher()?.next().now_or_never();
             }
         }
+
         if self.is_kv {
             self.append(records, 0).await
         } else {
@@ -377,15 +394,18 @@ impl Follower {
     /// Sends complete revisions to a destination cluster that runs kv. Revisions up to `compacted` may be missing,
     /// because the source has compacted them.
     async fn append(&mut self, records: Vec<FollowRecord>, compacted: i64) -> Result<()> {
-        let (mut records, mut step, mut bytes) = (records.into_iter().peekable(), Vec::new(), 0);
+        let mut records = records.into_iter().peekable();
+        let mut step = Vec::new();
+        let mut bytes = 0;
         while let Some(record) = records.next() {
             let revision = revision_of(&record);
             bytes += record.encoded_len();
             step.push(record);
-            if records
+
+            let ends_step = records
                 .peek()
-                .is_none_or(|next| bytes >= STEP_BYTES && revision_of(next) > revision)
-            {
+                .is_none_or(|next| bytes >= STEP_BYTES && revision_of(next) > revision);
+            if ends_step {
                 let changes = FollowChanges {
                     records: std::mem::take(&mut step),
                     compacted: compacted.min(revision),
@@ -412,15 +432,18 @@ impl Follower {
                 replay::grant(&self.target, id, ttl).await?;
             }
         }
+
         let revisions = changes.chunk_by(|a, b| a.mod_revision == b.mod_revision);
         let revisions: Vec<Vec<&KeyValue>> = revisions.map(<[_]>::to_vec).collect();
-        let (mut rest, mut window) = (&revisions[..], MAX_TXNS / 8);
+        let mut rest = &revisions[..];
+        let mut window = MAX_TXNS / 8;
         while !rest.is_empty() {
             let written = replay::revisions(&self.target, &rest[..window.min(rest.len())]).await?;
             self.revision.set(self.revision() + written as i64);
             // Adapt the number of concurrent transactions to how many have just succeeded. A transaction that etcd
             // applies out of order has no effect, and must be sent again.
-            (rest, window) = (&rest[written..], (window / 2 + written + 1).min(MAX_TXNS));
+            rest = &rest[written..];
+            window = (window / 2 + written + 1).min(MAX_TXNS);
         }
         Ok(())
     }
@@ -431,6 +454,7 @@ impl Follower {
         if !self.source.has_compacted(low).await? {
             return Ok(());
         }
+
         while low + 1 < high {
             let middle = low.midpoint(high);
             if self.source.has_compacted(middle).await? {
@@ -450,6 +474,7 @@ impl Follower {
         } else {
             replay::compact(&self.target, compacted).await?;
         }
+
         self.compacted = self.compacted.max(compacted);
         self.revision.set(self.revision().max(compacted));
         Ok(())
@@ -458,11 +483,13 @@ impl Follower {
     /// Grants and revokes leases on the destination cluster, to match the source. Returns false if the TTL of a source
     /// lease could not be read. Fails if another process has completed a cut-over.
     async fn poll_leases(&mut self) -> Result<bool> {
-        let (source, target) = (&self.source, &self.target);
+        let source = &self.source;
+        let target = &self.target;
         let (ours, theirs) = tokio::try_join!(source.leases(), target.leases())?;
         // After listing the leases, check that no other process has completed a cut-over. The destination cluster would
         // then have leases of its own, which must not be revoked.
         self.check_retirement().await?;
+
         self.leases
             .retain(|id| ours.contains(id) && theirs.contains(id));
         let unknown = stream::iter(ours.difference(&self.leases).copied());
@@ -470,6 +497,7 @@ impl Follower {
         let found: Vec<_> = found.buffer_unordered(LEASE_REQUESTS).try_collect().await?;
         let granted: Vec<LeaseRecord> = found.into_iter().flatten().collect();
         let revoked: Vec<i64> = theirs.difference(&ours).copied().collect();
+
         if self.is_kv {
             let grants = granted
                 .chunks(STEP_LEASES)
@@ -494,6 +522,7 @@ impl Follower {
                 .try_collect::<()>()
                 .await?;
         }
+
         self.leases.extend(granted.iter().map(|lease| lease.id));
         Ok(self.leases.len() == ours.len())
     }
@@ -505,6 +534,7 @@ impl Follower {
         if auth.is_none() || auth == self.auth {
             return Ok(auth.is_some());
         }
+
         if self.is_kv {
             self.copy_users().await?;
         } else if self.auth.is_some() || auth != Some((false, 1)) {
@@ -557,7 +587,8 @@ async fn compare_periodically(
     reporter: Reporter,
 ) -> Result<()> {
     loop {
-        let (start, at) = (Instant::now(), revision.get());
+        let start = Instant::now();
+        let at = revision.get();
         let pause = match compare::compare(source, target, at).await {
             Ok(()) => {
                 let lag = source.revision().await? - revision.get();
@@ -581,6 +612,7 @@ async fn compare_periodically(
             }
             fatal => return fatal,
         };
+
         tokio::time::sleep(pause.max(start.elapsed() * PAUSE_FACTOR)).await;
     }
 }

@@ -73,12 +73,13 @@ pub(crate) struct Follow {
 impl Follow {
     pub(crate) async fn run(self, context: &mut Context) -> std::result::Result<(), Failure> {
         let listen = |kind| signal(kind).map_err(Failure::error);
-        let mut user = listen(SignalKind::user_defined1())?;
+        let mut cut_over_signal = listen(SignalKind::user_defined1())?;
         let (from, to) = self.configs(context)?;
         let mut signals = Signals::new()?;
         let mut hangup = (!is_under_nohup())
             .then(|| listen(SignalKind::hangup()))
             .transpose()?;
+
         let cut_over = Trigger::default();
         cut_over.is_set.set(self.cut_over);
         let mut migration = Migration {
@@ -94,8 +95,9 @@ impl Follow {
             blocked: None,
             has_retired: false,
         };
+
         let on_signal = async {
-            user.recv().await;
+            cut_over_signal.recv().await;
             cut_over.is_set.set(true);
             cut_over.changed.notify_one();
             std::future::pending().await
@@ -109,6 +111,7 @@ impl Follow {
                 Err(Failure::new(Exit::Interrupted, stopped))
             }
         };
+
         if outcome.is_err() {
             migration.clean_up().await;
         }
@@ -123,14 +126,17 @@ impl Follow {
                 "--from is missing: give the address of the cluster to copy, such as --from=https://old:2379",
             ));
         }
+
         let settings = context.settings()?;
-        let (globals, mut from) = (&settings.globals, settings.config.clone());
+        let globals = &settings.globals;
+        let mut from = settings.config.clone();
         from.max_send_bytes = Some(usize::MAX);
         let mut to = from.clone();
         from.endpoints = self.from.clone();
         if !self.to.is_empty() {
             to.endpoints = self.to.clone();
         }
+
         let either = |own: &Option<String>, global| own.as_ref().unwrap_or(global).clone();
         let options = tls::Options {
             cert: either(&self.to_cert, &globals.cert),
@@ -140,7 +146,8 @@ impl Follow {
             ..tls::Options::default()
         };
         let (dialer, needs_tls) = Dialer::of_user(options).map_err(Failure::args)?;
-        (to.dialer, to.tls) = (dialer, needs_tls || !globals.insecure_transport);
+        to.dialer = dialer;
+        to.tls = needs_tls || !globals.insecure_transport;
 
         for config in [&from, &to] {
             kv_cmdline::warn_of_ignored_setting(kv_cmdline::Voice::Own, config);
@@ -202,10 +209,12 @@ impl Migration {
             self.lock = Some(lock(&source)?);
         }
         let retired = check_source(&source, self.reporter).await?;
+
         let mut target = Side::connect(&self.to).await?;
         if !self.to_etcd {
             target.identify_copy().await?;
         }
+
         // Retry at once if a connection is lost. Otherwise a call with a long timeout would wait for the failed member,
         // although other members run.
         tokio::select! {
@@ -227,12 +236,14 @@ impl Migration {
                 "{source} and {target} are the same cluster; check --from and --to"
             )));
         }
+
         let is_kv = !self.to_etcd && target.is_kv().await?;
         let fences = target.fences().await?;
         self.has_started = true;
         let following = Fence::new(Stage::Following, source.id);
         let mut follower =
             Follower::new(source.clone(), target.clone(), is_kv, self.reporter).await?;
+
         if !retired.is_empty() {
             let is_ours = retired == [Fence::new(Stage::Retired, target.copy_id)];
             if is_ours && fences == [following] {
@@ -251,6 +262,7 @@ impl Migration {
             );
             return Ok(());
         }
+
         // Only a kv cluster that is new or already follows this source may receive a snapshot. kv itself checks that a
         // new cluster is empty.
         let may_copy = is_kv && (fences.is_empty() || fences == [following]);
@@ -261,6 +273,7 @@ impl Migration {
         if may_copy {
             follower.copy_if_needed().await?;
         }
+
         follower.follow_until(cut_over).await?;
         self.cut_over(&mut follower).await
     }
@@ -270,12 +283,15 @@ impl Migration {
         if follower.is_kv {
             return follower.step(Step::Begin(true)).await;
         }
-        let (source, target) = (&follower.source, &follower.target);
+
+        let source = &follower.source;
+        let target = &follower.target;
         let renewer = match &mut self.renewer {
             Some(renewer) => renewer,
             none => none.insert(Renewer::start(&self.to)),
         };
         renewer.wait(target).await;
+
         self.unfenced = Some(Fence::new(Stage::Following, source.id));
         for fence in fences {
             target.clear(*fence).await?;
@@ -284,9 +300,12 @@ impl Migration {
     }
 
     async fn cut_over(&mut self, follower: &mut Follower) -> Result<()> {
-        let (source, target) = (follower.source.clone(), follower.target.clone());
+        let source = follower.source.clone();
+        let target = follower.target.clone();
+
         say(self.reporter, format_args!("Blocking writes to {source}."));
-        let (start, blocked) = (Instant::now(), Fence::new(Stage::Blocked, target.copy_id));
+        let start = Instant::now();
+        let blocked = Fence::new(Stage::Blocked, target.copy_id);
         self.blocked = Some(blocked);
         let drained = tokio::time::timeout(self.timeout, async {
             source.raise(blocked).await?;
@@ -297,13 +316,16 @@ impl Migration {
             let reason = Failure::from(reason).context("the cut-over is cancelled");
             return Err(Stop::Fatal(reason));
         }
+
         // The request that marks the source as replaced may be applied even if it fails. So from here on, an error does
         // not unblock the source.
-        (self.blocked, self.has_retired) = (None, true);
+        self.blocked = None;
+        self.has_retired = true;
         source
             .raise(Fence::new(Stage::Retired, target.copy_id))
             .await?;
         self.finish(follower).await?;
+
         say(
             self.reporter,
             format_args!(
@@ -343,6 +365,7 @@ impl Migration {
                 ),
             });
         }
+
         if let Some(fence) = self.unfenced {
             let fences = async { Side::connect(&self.from).await?.fences().await };
             let fences = fences.await.unwrap_or_default();
@@ -380,6 +403,7 @@ async fn check_source(source: &Side, reporter: Reporter) -> Result<Vec<Fence>> {
             "{source} is itself a copy that follows another cluster; check the order of --from and --to"
         )));
     }
+
     let retired: Vec<Fence> = of(Stage::Retired).collect();
     for fence in of(Stage::Blocked).filter(|_| retired.is_empty()) {
         source.clear(fence).await?;

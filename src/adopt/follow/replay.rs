@@ -55,17 +55,21 @@ pub(crate) async fn revisions(target: &Side, revisions: &[Vec<&KeyValue>]) -> Re
         let written = TargetUnion::ModRevision(put.mod_revision);
         requests.push(txn(changes).only_if([concurrency::compare(&put.key, written)]));
     }
+
     let kv = target.slow().kv();
     let responses = join_all(requests.into_iter().map(|request| kv.txn(request))).await;
     let responses = target.check(responses.into_iter().collect::<kv_client::Result<Vec<_>>>())?;
+
     let applied = responses.iter().filter(|response| response.succeeded);
     let applied: Vec<i64> = applied
         .map(|response| response.header.unwrap_or_default().revision)
         .collect();
     let first = revisions[0][0].mod_revision;
-    if !applied.is_empty() && applied.iter().zip(first..).all(|(is, due)| *is == due) {
+    let is_consecutive = applied.iter().zip(first..).all(|(is, due)| *is == due);
+    if !applied.is_empty() && is_consecutive {
         return Ok(applied.len());
     }
+
     // Another client may have written to the destination cluster. Retrying is safe, because each attempt begins by
     // comparing the clusters.
     Err(Stop::retry(format!(
@@ -92,9 +96,12 @@ fn txn(changes: &[&KeyValue]) -> TxnRequest {
 /// deletions, they may not fit into a request.
 async fn deleted_range(target: &Side, changes: &[&KeyValue]) -> Result<Option<DeleteRangeRequest>> {
     let only_deletes = changes.iter().all(|kv| kv.version == 0);
-    if changes.len() <= OPS_PER_LEVEL || !only_deletes || !changes.is_sorted_by_key(|kv| &kv.key) {
+    let may_be_range =
+        changes.len() > OPS_PER_LEVEL && only_deletes && changes.is_sorted_by_key(|kv| &kv.key);
+    if !may_be_range {
         return Ok(None);
     }
+
     let key = changes[0].key.to_vec();
     let end = [&changes[changes.len() - 1].key[..], &[0]].concat();
     let keys = Keys { key, end };
@@ -167,11 +174,13 @@ pub(crate) struct Renewer {
 
 impl Renewer {
     pub(crate) fn start(config: &Config) -> Renewer {
-        let (requested, (done, renewed)) = (watch::Sender::new(0), watch::channel(0));
+        let requested = watch::Sender::new(0);
+        let (done, renewed) = watch::channel(0);
         let mut tasks = task::Set::default();
         for endpoint in &config.endpoints {
-            let (config, mut requested, done) =
-                (config.only(endpoint), requested.subscribe(), done.clone());
+            let config = config.only(endpoint);
+            let mut requested = requested.subscribe();
+            let done = done.clone();
             tasks.spawn("renew leases", async move {
                 loop {
                     renew(&config, &mut requested, &done).await;
@@ -179,6 +188,7 @@ impl Renewer {
                 }
             });
         }
+
         Renewer {
             requested,
             renewed,
@@ -216,11 +226,13 @@ async fn renew(
         .client
         .lease()
         .renewals(UnboundedReceiverStream::new(queued));
+
     loop {
         let number = *requested.borrow_and_update();
         // Make the member catch up with a linearizable read, because it lists leases from its local state.
         target.revision().await.ok()?;
         let ids = target.leases().await.ok()?;
+
         for id in ids.iter().copied() {
             requests.send(LeaseKeepAliveRequest { id }).ok()?;
         }
@@ -230,6 +242,7 @@ async fn renew(
                 .ok()??
                 .ok()?;
         }
+
         done.send_modify(|highest| *highest = number.max(*highest));
         timeout(RENEWAL_PAUSE, requested.changed())
             .await

@@ -133,10 +133,8 @@ impl Side {
     /// same ID, and could otherwise both take over from the same source.
     pub async fn identify_copy(&mut self) -> Result<()> {
         let probed = self.client.maintenance().follow(Default::default()).await;
-        self.copy_id = self.id
-            ^ self
-                .implemented(probed)?
-                .map_or(0, |response| response.incarnation);
+        let response = self.implemented(probed)?;
+        self.copy_id = self.id ^ response.map_or(0, |response| response.incarnation);
         Ok(())
     }
 
@@ -152,12 +150,14 @@ impl Side {
         if let Some(status) = self.implemented(auth.status(Default::default()).await)? {
             return Ok(Some((status.enabled, status.auth_revision)));
         }
+
         // etcd 3.4 has the revision only as a metric.
         let metrics = self.http.metrics(METRICS_TIMEOUT).await.unwrap_or_default();
         let Some(revision) = metrics.get("etcd_debugging_auth_revision") else {
             return Ok(None);
         };
         let revision = revision as u64;
+
         // If the auth revision is unchanged, authentication is still on, because turning it off changes the revision.
         // So skip the test login below, whose failure etcd would log.
         if last == Some((true, revision)) {
