@@ -134,6 +134,7 @@ impl Bucket {
         let file = File::open(path).await?;
         let upload = self.store.put_multipart(&name.into()).await;
         let mut upload = upload.map_err(self.failed("write", name))?;
+
         let sent = self.send_parts(name, file, &mut *upload, bar).await;
         if sent.is_err() {
             // Free the parts if the store can be reached, and report the first error.
@@ -179,6 +180,7 @@ impl Bucket {
                 deleted => deleted.map_err(self.failed("delete", &name))?,
             }
         }
+
         if let Some(dir) = &self.dir {
             // A listing omits the files of interrupted uploads.
             tokio::fs::remove_dir_all(dir.join(folder)).await.ok();

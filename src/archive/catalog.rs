@@ -141,6 +141,7 @@ impl Chain {
             damage: None,
             manifest,
         };
+
         for object in objects {
             if let Some(name) = segment::Name::parse(&object.name) {
                 chain.add_segment(name);
@@ -221,22 +222,20 @@ pub(super) struct Catalog {
 impl Catalog {
     pub(super) async fn read(bucket: &Bucket) -> Result<Catalog> {
         let mut catalog = Catalog::default();
-        for id in bucket
-            .folders()
-            .await?
-            .into_iter()
-            .filter(|name| is_id(name))
-        {
+        let folders = bucket.folders().await?;
+        for id in folders.into_iter().filter(|name| is_id(name)) {
             let objects = bucket.list(&id).await?;
             let find = |name| objects.iter().find(|object| object.name == name);
             let started_ms = catalog
                 .started_ms
                 .max(find(STARTED).map(|object| object.modified_ms));
+
             // The manifest is written before the segments. Retention deletes `started`, and then the manifest.
             let has_segments = objects
                 .iter()
                 .any(|object| segment::Name::parse(&object.name).is_some());
-            if find(MANIFEST).is_none() && (find(STARTED).is_none() || !has_segments) {
+            let is_remnant = find(MANIFEST).is_none() && (find(STARTED).is_none() || !has_segments);
+            if is_remnant {
                 let changed_ms = objects.iter().map(|object| object.modified_ms).max();
                 catalog
                     .remnants
@@ -244,6 +243,7 @@ impl Catalog {
                 catalog.started_ms = started_ms;
                 continue;
             }
+
             match Chain::read(bucket, &id, &objects).await {
                 Err(Error::Damaged(reason)) => catalog.broken.push((id, reason)),
                 Ok(chain) if chain.damage.is_some() => catalog.chains.push(chain),
@@ -253,6 +253,7 @@ impl Catalog {
                 }
             }
         }
+
         catalog
             .chains
             .sort_by_key(|chain| chain.manifest.base.time_ms);
@@ -268,6 +269,7 @@ impl Catalog {
         {
             return Err(Error::Damaged(reason.clone()));
         }
+
         let is_wanted = |chain: &&Chain| id.is_none_or(|id| id == chain.id);
         let chains: Vec<&Chain> = self.chains.iter().filter(is_wanted).collect();
         match id {

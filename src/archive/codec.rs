@@ -41,6 +41,7 @@ impl Keys {
             let advice = "; each line must be a key from:  openssl rand -hex 32";
             Error::Local(reason.map(|text| text + advice))
         };
+
         let text = std::fs::read_to_string(path).map_err(|error| invalid(Reason::os(&error)))?;
         let keys: Option<Vec<Key>> = Zeroizing::new(text)
             .split_whitespace()
@@ -130,10 +131,13 @@ pub(super) fn pack(
     let Some(key) = key else {
         return io::copy(&mut compressed, out).map(drop);
     };
+
     let mut salt = [0; SALT_BYTES];
     rand::fill(&mut salt).map_err(io::Error::other)?;
     out.write_all(&salt)?;
-    let (mut cipher, mut chunk) = (Cipher::new(key, &salt), Vec::new());
+
+    let mut cipher = Cipher::new(key, &salt);
+    let mut chunk = Vec::new();
     loop {
         let is_last = read_chunk(&mut compressed, CHUNK_BYTES, &mut chunk)?;
         let nonce = cipher.next_nonce(is_last);
@@ -158,9 +162,12 @@ pub(super) fn unpack(
     let Some(key) = key else {
         return Ok(zstd::stream::copy_decode(packed, out)?);
     };
-    let (mut chunk, mut out) = (Vec::new(), zstd::stream::write::Decoder::new(out)?);
+
+    let mut chunk = Vec::new();
+    let mut out = zstd::stream::write::Decoder::new(out)?;
     read_chunk(&mut packed, SALT_BYTES, &mut chunk)?;
     let mut cipher = Cipher::new(key, &chunk);
+
     loop {
         let is_last = read_chunk(&mut packed, CHUNK_BYTES + TAG_BYTES, &mut chunk)?;
         let nonce = cipher.next_nonce(is_last);
@@ -180,8 +187,9 @@ fn read_chunk(input: &mut impl Read, bytes: usize, chunk: &mut Vec<u8>) -> io::R
 
 /// Returns the SHA-256 of `input`, in hexadecimal.
 pub(super) fn sha256(mut input: impl Read) -> io::Result<String> {
-    let (mut hash, mut chunk, mut is_last) =
-        (digest::Context::new(&digest::SHA256), Vec::new(), false);
+    let mut hash = digest::Context::new(&digest::SHA256);
+    let mut chunk = Vec::new();
+    let mut is_last = false;
     while !is_last {
         is_last = read_chunk(&mut input, CHUNK_BYTES, &mut chunk)?;
         hash.update(&chunk);

@@ -93,6 +93,7 @@ impl Feed {
             Ok::<_, Error>(revision > 1 && !side.has_compacted(revision - 1).await?)
         };
         let before = revision - i64::from(is_complete(&side).await?);
+
         let watch = side.client.watch_without_reconnect();
         let request = Keys::all().watch_from(before + 1);
         let created = timeout(WATCH_TIMEOUT, watch.create(request)).await;
@@ -104,6 +105,7 @@ impl Feed {
             received_bytes: 0,
             side,
         };
+
         if before < revision {
             feed.catch_up(revision).await?;
             feed.mark = feed.received.remove(0).mark();
@@ -122,6 +124,7 @@ impl Feed {
         if side.has_compacted(mark.revision).await? {
             return Ok(Resumed::Compacted);
         }
+
         let feed = Feed::open(side, mark.revision).await?;
         Ok(match (&feed.mark.digest, &mark.digest) {
             (Some(found), Some(archived)) if found != archived => Resumed::OtherHistory,
@@ -145,9 +148,12 @@ impl Feed {
             step.await.unwrap_or(Ok(()))?;
             self.describe(draft).await?;
         }
-        let (time_ms, newest) = (now_ms(), self.side.revision().await?);
+
+        let time_ms = now_ms();
+        let newest = self.side.revision().await?;
         self.catch_up(newest).await?;
         self.describe(draft).await?;
+
         let is_current = self.mark.revision >= newest;
         if is_current {
             draft.time_ms = draft.time_ms.max(time_ms);
@@ -173,6 +179,7 @@ impl Feed {
             if response.canceled {
                 return Err(self.broken(&format!("was cancelled: {}", response.cancel_reason)));
             }
+
             self.received_bytes += response.encoded_len();
             let changes: Vec<KeyValue> = response
                 .events
@@ -203,6 +210,7 @@ impl Feed {
             self.add_origins(&mut entries).await?;
         }
         self.add_leases(&mut entries, &mut draft.leases).await?;
+
         draft.extend(entries);
         self.mark = draft.mark.clone();
         Ok(())
@@ -213,6 +221,7 @@ impl Feed {
         let firsts: Vec<_> = firsts.map(|kv| (&kv.key[..], kv.mod_revision)).collect();
         let origins = history::origins(&self.side.client, &firsts).await;
         let origins = origins.map_err(|error| Error::Failed(format!("{}: {error}", self.side)))?;
+
         for (entry, origin) in entries.iter_mut().zip(origins) {
             if let Some(origin) = origin.filter(|origin| origin.wall_time_ms != 0) {
                 entry.origin = origin;
@@ -227,6 +236,7 @@ impl Feed {
             let new = changes(entry).filter(|kv| kv.lease != 0 && known.insert(kv.lease));
             first_uses.extend(new.map(|kv| (kv.lease, at)));
         }
+
         let leases = stream::iter(first_uses)
             .map(async |(id, at)| Ok::<_, Error>((at, self.side.lease(id).await?)));
         let mut leases = leases.buffer_unordered(LEASE_REQUESTS);

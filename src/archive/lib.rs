@@ -132,7 +132,8 @@ struct Location {
 
 impl Location {
     fn open(&self) -> Result<Archive> {
-        let (keys, bucket) = (self.keys()?, Bucket::open(&self.url)?);
+        let keys = self.keys()?;
+        let bucket = Bucket::open(&self.url)?;
         Ok(Archive { bucket, keys })
     }
 

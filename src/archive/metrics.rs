@@ -37,11 +37,13 @@ impl Metrics {
         if urls.iter().any(Url::is_secure) {
             return Err(invalid("the archiver serves no TLS; use http".into()));
         }
+
         let settings = Settings {
             http1: true,
             is_essential: true,
             ..Settings::default()
         };
+
         let mut listeners = task::Set::default();
         for bound in Bound::bind_all(&urls, false)? {
             let listener = kv_net::serve(

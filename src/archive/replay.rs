@@ -70,14 +70,17 @@ impl<'a> Replayer<'a> {
         scratch: Scratch,
     ) -> Result<Replayer<'a>> {
         let key = archive.key(chain)?;
-        let (name, packed) = (format!("{}/{BASE}", chain.id), scratch.join("packed"));
+        let name = format!("{}/{BASE}", chain.id);
+        let packed = scratch.join("packed");
         let bar = progress::bytes(Voice::Own, "downloading", chain.base_bytes);
         archive
             .bucket
             .download(&name, chain.base_bytes, &packed, &bar)
             .await?;
         bar.finish_and_clear();
-        let (owned, base_key) = (chain.clone(), key.clone());
+
+        let owned = chain.clone();
+        let base_key = key.clone();
         let (state, is_of_etcd) = blocking(move || State::load(&owned, base_key, &packed)).await?;
         Ok(Replayer {
             archive,
@@ -93,21 +96,25 @@ impl<'a> Replayer<'a> {
 
     /// Applies the revisions up to `point`. Returns false if the chain ends before it.
     pub(super) async fn advance(&mut self, point: Point) -> Result<bool> {
-        let (bucket, chain) = (&self.archive.bucket, self.chain);
+        let bucket = &self.archive.bucket;
+        let chain = self.chain;
         let segments = &chain.segments[self.read..];
         let bar = progress::count(Voice::Own, "replaying", segments.len() as u64, "segments");
         let download = async |name: segment::Name| (name, bucket.get(&name.path(&chain.id)).await);
         let downloads = stream::iter(segments.iter().copied())
             .map(download)
             .buffered(DOWNLOADS);
+
         let key = self.key.clone();
         let mut decoded = pin!(downloads.then(|(name, object)| {
-            let (key, path) = (key.clone(), name.path(&chain.id));
+            let key = key.clone();
+            let path = name.path(&chain.id);
             blocking(move || {
                 let (segment, checksum) = segment::open(key.as_ref(), &path, &object?)?;
                 Ok::<_, Error>((name, path, segment, checksum))
             })
         }));
+
         let is_reached = loop {
             // The next segment is decoded meanwhile. Its errors count only if it is needed.
             let (end, next) =
@@ -116,6 +123,7 @@ impl<'a> Replayer<'a> {
                 break true;
             };
             self.intact = self.intact.extend(end);
+
             let Some((name, path, segment, checksum)) = next.transpose()? else {
                 break false;
             };
@@ -147,15 +155,14 @@ impl<'a> Replayer<'a> {
 
     /// Fails unless both have the same keys, with the same values, revisions, versions and leases.
     pub(super) async fn compare(&self, other: &Replayer<'_>) -> Result<()> {
-        let (theirs, ids) = (
-            other.state.clone(),
-            [self.chain.id.clone(), other.chain.id.clone()],
-        );
+        let theirs = other.state.clone();
+        let ids = [self.chain.id.clone(), other.chain.id.clone()];
         let _bar = progress::time(Voice::Own, "comparing the keys".into());
         let compared = self.with(move |ours| {
             let mut theirs = theirs.lock();
             ours.compact()?;
             theirs.compact()?;
+
             let Some(kv) = first_difference(ours.keys(), theirs.keys())? else {
                 return Ok(());
             };
@@ -180,11 +187,13 @@ impl<'a> Replayer<'a> {
 impl State {
     /// Also returns true if the base has etcd's format.
     fn load(chain: &Chain, key: Option<Key>, packed: &Path) -> Result<(State, bool)> {
-        let (path, base) = (format!("{}/{BASE}", chain.id), chain.manifest.base);
+        let path = format!("{}/{BASE}", chain.id);
+        let base = chain.manifest.base;
         let bar = progress::time(Voice::Own, "unpacking".into());
         if codec::sha256(File::open(packed)?)? != chain.manifest.sha256 {
             return Err(Error::damaged(&path, "its checksum is wrong"));
         }
+
         let snapshot = packed.with_file_name("snapshot");
         let mut out = BufWriter::new(File::create(&snapshot)?);
         let manifest = &chain.manifest;
@@ -196,15 +205,18 @@ impl State {
         )?;
         out.flush()?;
         fs::remove_file(packed)?;
+
         let invalid = |failure: Failure| Error::damaged(&path, failure);
         let database = Database::open(&snapshot, Duration::ZERO).map_err(invalid)?;
         bar.finish_and_clear();
+
         let bar = progress::bytes(Voice::Own, "loading", snapshot.metadata()?.len());
         let dir = packed.with_file_name("tables");
         fs::create_dir(&dir)?;
         let tables = Tables::open_offline(&dir)?;
         let status = database.read::<Error>(&bar, &mut |batch| Ok(tables.load(batch)?))?;
         fs::remove_file(snapshot)?;
+
         let replay = Replay::new(&tables, &status)?;
         if replay.machine().store.revision() != base.revision {
             return Err(Error::damaged(
@@ -212,6 +224,7 @@ impl State {
                 "it has another revision than its manifest",
             ));
         }
+
         let state = State {
             replay,
             tables,
@@ -237,25 +250,28 @@ impl State {
         if !self.checksums.contains(&segment.previous) {
             return Err(Error::missing(&format!("the object before {path}")));
         }
+
         let shared = segment
             .entries
             .iter()
             .find(|entry| entry.revision == self.end.revision);
-        if shared
+        let contradicts = shared
             .zip(self.mark.as_ref())
-            .is_some_and(|(entry, mark)| entry.mark() != *mark)
-        {
+            .is_some_and(|(entry, mark)| entry.mark() != *mark);
+        if contradicts {
             return Err(Error::damaged(
                 &path,
                 "it contradicts the segment of another archiver",
             ));
         }
+
         self.pending = segment.entries.into();
         self.pending
             .retain(|entry| entry.revision > self.end.revision);
         self.mark = self.pending.back().map(Entry::mark).or(self.mark.take());
         self.checksums.insert(checksum);
-        (self.path, self.end) = (path, self.end.extend(name.end));
+        self.path = path;
+        self.end = self.end.extend(name.end);
         Ok(())
     }
 
@@ -271,11 +287,10 @@ impl State {
                 records: entry.records,
                 compacted: 0,
             };
-            if self
+            let appended = self
                 .replay
-                .append(&mut batch, &changes, &entry.leases, &entry.origin)
-                .is_err()
-            {
+                .append(&mut batch, &changes, &entry.leases, &entry.origin);
+            if appended.is_err() {
                 let reason = format!(
                     "revision {} does not continue the earlier ones",
                     entry.revision
@@ -284,6 +299,7 @@ impl State {
             }
         }
         self.tables.load(batch)?;
+
         if !self.pending.is_empty() {
             return Ok(None);
         }
@@ -314,7 +330,8 @@ fn first_difference(
     mut theirs: impl Iterator<Item = tables::Result<KeyValue>>,
 ) -> Result<Option<KeyValue>> {
     loop {
-        let (our, their) = (ours.next().transpose()?, theirs.next().transpose()?);
+        let our = ours.next().transpose()?;
+        let their = theirs.next().transpose()?;
         if our != their || our.is_none() {
             return Ok(our
                 .into_iter()

@@ -52,6 +52,7 @@ impl Restore {
             chain: self.chain.as_deref(),
             is_for_etcd: self.format.map(|format| format == "etcd"),
         };
+
         let Restored {
             moment,
             keys,
@@ -74,6 +75,7 @@ impl Restore {
             "keys": keys,
             "bump_revision": bump,
         });
+
         let file = quote_for_shell(&self.file.to_string_lossy());
         let tool = if is_for_etcd { "etcdutl" } else { "kv utl" };
         let keys = kv_text::counted(keys as usize, "key");
@@ -117,6 +119,7 @@ pub(super) async fn restore(
         Error::Damaged(reason) => Error::Damaged(reason + &nearest(&catalog, chain, intact, point)),
         other => other,
     };
+
     let loaded = Replayer::load(archive, chain, scratch).await;
     let mut replayer = loaded.map_err(|error| explain(error, None))?;
     let advanced = replayer.advance(point).await;
@@ -125,9 +128,11 @@ pub(super) async fn restore(
         let reason = format!("the segments of {} end before that point", chain.id);
         return Err(explain(Error::Damaged(reason), intact));
     }
+
     let is_for_etcd = request.is_for_etcd.unwrap_or(replayer.is_of_etcd);
     let (temporary, moment, keys) = replayer.save(is_for_etcd).await?;
     Scratch::publish(&temporary, file)?;
+
     let highest = catalog.chains.iter().map(|chain| chain.newest).max();
     let bump = unused_revision(highest.unwrap_or(0), now_ms()) - moment.revision;
     let has_auth = replayer.is_auth_enabled().await;
@@ -149,6 +154,7 @@ fn choose<'a>(catalog: &'a Catalog, request: &Request<'_>) -> Result<(&'a Chain,
                 .into(),
         )
     };
+
     let mut chains = catalog
         .select(request.chain)
         .map_err(|error| with_periods(error.to_string()))?;
@@ -158,6 +164,7 @@ fn choose<'a>(catalog: &'a Catalog, request: &Request<'_>) -> Result<(&'a Chain,
             .map_err(|reason| with_periods(format!("{reason}; choose a chain with --chain")))?;
         chains.retain(|chain| history.is_none_or(|history| chain.manifest.history == history));
     }
+
     let newest = chains
         .iter()
         .max_by_key(|chain| chain.newest)
@@ -173,6 +180,7 @@ fn choose<'a>(catalog: &'a Catalog, request: &Request<'_>) -> Result<(&'a Chain,
         }
         return Ok((chain, point));
     }
+
     let before = chains
         .iter()
         .rfind(|chain| chain.manifest.base.compare(point).is_le());
@@ -201,6 +209,7 @@ fn only_history(
                 last.is_some_and(|last| chain.end.time_ms >= last.manifest.base.time_ms)
             }
         });
+
     let last = candidates.next_back();
     let history = last.map(|chain| chain.manifest.history);
     if candidates.any(|other| Some(other.manifest.history) != history) {
@@ -208,6 +217,7 @@ fn only_history(
             "several histories have that point, because the cluster was restored or replaced",
         );
     }
+
     // Of a broken chain, only the time in its ID is known. A later chain has replaced it.
     let is_replaced = |id: &str| last.is_some_and(|last| start_of(&last.id) > start_of(id));
     let broken = catalog.broken.iter().find(|(id, _)| !is_replaced(id));
@@ -231,11 +241,13 @@ fn nearest(catalog: &Catalog, used: &Chain, intact: Option<Moment>, point: Point
     });
     let (earlier, later): (Vec<_>, Vec<_>) =
         periods.partition(|(_, start, _)| start.compare(point).is_le());
+
     let before = earlier.into_iter().map(|(id, _, end)| (end, id)).max();
     if let Some((_, id)) = before.filter(|(end, id)| **id != used.id && end.compare(point).is_ge())
     {
         return format!("\nAnother chain has that point:  --chain={id}");
     }
+
     let after = later.into_iter().map(|(id, start, _)| (start, id)).min();
     let line = |(moment, id): (Moment, _)| {
         format!(

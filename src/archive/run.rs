@@ -92,6 +92,7 @@ impl Run {
                 "invalid --interval: give a time between 1ms and 24h",
             ));
         }
+
         let config = context.settings()?.config.clone();
         let metrics = Arc::new(Metrics::default());
         let urls = self.listen_metrics_urls.as_deref();
@@ -108,25 +109,28 @@ impl Run {
             reported: RefCell::default(),
             stop: CancellationToken::new(),
         };
+
         let mut chains = pin!(async {
             archiver.check_setup().await?;
             notify_init();
-            let right = archiver
+            let chain_permit = archiver
                 .right_to_begin
                 .try_acquire()
                 .expect("no chain has begun");
             tokio::join!(
-                archiver.continue_chain(right),
+                archiver.continue_chain(chain_permit),
                 archiver.write_chains(),
                 archiver.write_chains()
             );
             Ok(())
         });
+
         tokio::select! {
             outcome = &mut chains => return outcome,
             () = archiver.maintain() => {}
             _ = signals.next() => {}
         }
+
         archiver.stop.cancel();
         let late = |_| Failure::error("stopped before the last changes were stored");
         timeout(STOP_TIMEOUT, chains).await.map_err(late)?
@@ -183,6 +187,7 @@ impl Archiver {
             // The archive gets its first key, so this chain cannot be continued.
             self.is_urgent.set(true);
         }
+
         if catalog.chains.is_empty()
             && self.archive.keys.newest().is_none()
             && let Some((id, _)) = catalog.broken.last()
@@ -194,10 +199,12 @@ impl Archiver {
                 "the damaged chain {id} may be encrypted; pass --key-file, or choose a new archive"
             )));
         }
+
         let side = feed::connect(&self.config).await?;
         // Like a snapshot, this call needs the role root.
         side.check(side.client.auth().role_list(Default::default()).await)?;
         Scratch::new()?;
+
         let complete_ms = catalog.newest().map(|chain| chain.end.time_ms);
         self.metrics
             .complete_ms
@@ -207,7 +214,7 @@ impl Archiver {
     }
 
     /// Continues the cluster's newest chain, if possible. The next one begins only when this one has caught up.
-    async fn continue_chain(&self, right: SemaphorePermit<'_>) {
+    async fn continue_chain(&self, chain_permit: SemaphorePermit<'_>) {
         let resumed = self.retry(async || {
             let catalog = Catalog::read(&self.archive.bucket).await?;
             let side = feed::connect(&self.config).await?;
@@ -225,14 +232,13 @@ impl Archiver {
         else {
             return;
         };
+
         kv_cmdline::remark(format_args!(
             "The chain {} continues after {}.",
             writer.id, writer.end
         ));
-        let (base, stop) = (
-            Cell::new(Some(writer.end.revision)),
-            self.stop.child_token(),
-        );
+        let base = Cell::new(Some(writer.end.revision));
+        let stop = self.stop.child_token();
         self.current
             .replace(Some((writer.id.clone(), stop.clone())));
         let recording = Recording {
@@ -241,21 +247,22 @@ impl Archiver {
             last,
             stop,
         };
+
         let (sender, queue) = mpsc::unbounded_channel();
-        let write = self.store_segments(writer, u64::MAX, queue, right, &recording);
+        let write = self.store_segments(writer, u64::MAX, queue, chain_permit, &recording);
         let written = tokio::try_join!(self.read(feed, sender, &recording).map(Ok), write);
         self.end_chain(written.map(drop), &recording.stop).await;
     }
 
     /// Writes one chain after the other. Two of these loops take turns.
     async fn write_chains(&self) {
-        while let Some(Ok(right)) = self
+        while let Some(Ok(chain_permit)) = self
             .stop
             .run_until_cancelled(self.right_to_begin.acquire())
             .await
         {
             let stop = self.stop.child_token();
-            self.end_chain(self.write_chain(right, &stop).await, &stop)
+            self.end_chain(self.write_chain(chain_permit, &stop).await, &stop)
                 .await;
         }
     }
@@ -273,19 +280,22 @@ impl Archiver {
 
     async fn write_chain(
         &self,
-        right: SemaphorePermit<'_>,
+        chain_permit: SemaphorePermit<'_>,
         stop: &CancellationToken,
     ) -> Result<()> {
         let Some((plan, feed)) = stop.run_until_cancelled(self.begin()).await.transpose()? else {
             return Ok(());
         };
-        let (side, first) = (feed.side.clone(), feed.mark.revision);
+
+        let side = feed.side.clone();
+        let first = feed.mark.revision;
         let recording = Recording {
             base: Cell::new(None),
             last: i64::MAX,
             auth: side.auth_status(None).await?,
             stop: stop.clone(),
         };
+
         let (sender, queue) = mpsc::unbounded_channel();
         let read = self.read(feed, sender, &recording).map(Ok);
         let write = async {
@@ -293,6 +303,7 @@ impl Archiver {
             let Some((writer, base_bytes)) = stored.await.transpose()? else {
                 return Ok(());
             };
+
             // If the reader has already ended, the previous chain must continue.
             let previous = if queue.is_closed() {
                 None
@@ -305,7 +316,8 @@ impl Archiver {
                 Some((_, previous)) if !previous.is_cancelled() => previous.cancel(),
                 _ => self.has_untested.notify_one(),
             }
-            self.store_segments(writer, base_bytes, queue, right, &recording)
+
+            self.store_segments(writer, base_bytes, queue, chain_permit, &recording)
                 .await
         };
         tokio::try_join!(read, write).map(drop)
@@ -313,8 +325,10 @@ impl Archiver {
 
     /// Waits until a snapshot may be taken, and opens the watch.
     async fn begin(&self) -> Result<(Plan, Feed)> {
-        let (bucket, base_pause) = (&self.archive.bucket, self.options.base_pause);
+        let bucket = &self.archive.bucket;
+        let base_pause = self.options.base_pause;
         let mut catalog = Catalog::read(bucket).await?;
+
         let is_urgent = self.is_urgent.take();
         let pause = catalog
             .started_ms
@@ -330,6 +344,7 @@ impl Archiver {
             }
             catalog = Catalog::read(bucket).await?;
         }
+
         let side = feed::connect(&self.config).await?;
         let plan = Plan {
             id: catalog::new_id(),
@@ -337,6 +352,7 @@ impl Archiver {
             history: self.find_history(&catalog, &side).await?.0,
             key: self.archive.keys.newest(),
         };
+
         let revision = side.revision().await?;
         let feed = Feed::open(side, revision).await?;
         bucket
@@ -356,7 +372,9 @@ impl Archiver {
         let Some(last) = catalog.last_of(cluster) else {
             return Ok((History { cluster, forks: 0 }, None));
         };
-        let (mut writer, mut mark) = (None, Mark::without_digest(last.end.revision));
+
+        let mut writer = None;
+        let mut mark = Mark::without_digest(last.end.revision);
         if let Ok(key) = self.archive.key(last) {
             match Writer::resume(&self.archive, last, key).await {
                 Ok(resumed) => (writer, mark) = (Some(resumed.0), resumed.1),
@@ -364,7 +382,9 @@ impl Archiver {
                 Err(error) => return Err(error),
             }
         }
-        let (history, forks) = (last.manifest.history, last.manifest.history.forks + 1);
+
+        let history = last.manifest.history;
+        let forks = last.manifest.history.forks + 1;
         Ok(match Feed::resume(side.clone(), &mark).await? {
             Resumed::Feed(feed) if last.problem().is_none() => (history, writer.zip(Some(*feed))),
             Resumed::OtherHistory => (History { cluster, forks }, None),
@@ -384,6 +404,7 @@ impl Archiver {
         let snapshot = scratch.join("snapshot");
         copy::save(side, &snapshot).await?;
         let time_ms = now_ms();
+
         let base = blocking(move || Base::pack(plan, &snapshot, time_ms)).await?;
         let revision = base.manifest.base.revision;
         if revision < first {
@@ -392,6 +413,7 @@ impl Archiver {
             )));
         }
         recording.base.set(Some(revision));
+
         let writer = self
             .retry(async || base.upload(&self.archive.bucket).await)
             .await;
@@ -409,16 +431,20 @@ impl Archiver {
         queue: mpsc::UnboundedSender<Queued>,
         recording: &Recording,
     ) {
-        let (memory, mut auth) = (Arc::new(Semaphore::new(BUFFER_BYTES)), recording.auth);
+        let memory = Arc::new(Semaphore::new(BUFFER_BYTES));
+        let mut auth = recording.auth;
         // The first segment follows the base at once, because a restarted archiver needs its mark.
         let mut interval = self.options.interval.min(feed::STEP);
+
         loop {
-            let (mut draft, is_last) = (Draft::default(), recording.stop.is_cancelled());
+            let mut draft = Draft::default();
+            let is_last = recording.stop.is_cancelled();
             let end = Instant::now() + interval;
             if recording.base.get().is_some() {
                 interval = self.options.interval;
             }
             let filled = feed.fill(&mut draft, end, &recording.stop).await;
+
             let bytes = (draft.entries.len() + size_of::<Queued>()).min(BUFFER_BYTES);
             let permit = memory.clone().acquire_many_owned(bytes as u32).await;
             let queued = Queued {
@@ -429,6 +455,7 @@ impl Archiver {
             if queue.send(queued).is_err() {
                 return;
             }
+
             match filled {
                 Ok(true) if is_last => return,
                 // A failed connection also fails the next draft.
@@ -451,8 +478,10 @@ impl Archiver {
 
     /// Waits for the cluster, and replaces a broken feed. Fails if the chain cannot be continued.
     async fn reconnect(&self, broken: Feed, recording: &Recording) -> Result<Feed> {
-        let (cluster, mark) = (broken.side.copy_id, broken.mark.clone());
+        let cluster = broken.side.copy_id;
+        let mark = broken.mark.clone();
         drop(broken);
+
         let ends = |reason| {
             Error::Failed(format!(
                 "the chain ends at revision {}: {reason}",
@@ -463,6 +492,7 @@ impl Archiver {
         if recording.base.get().is_none_or(|base| mark.revision < base) {
             return Err(ends("the connection failed during the snapshot"));
         }
+
         sleep(RETRY_PAUSE.min(self.options.interval)).await;
         let resumed = self.retry(async || match feed::connect(&self.config).await? {
             side if side.copy_id == cluster => Feed::resume(side, &mark).await,
@@ -483,21 +513,27 @@ impl Archiver {
         mut writer: Writer,
         base_bytes: u64,
         mut queue: mpsc::UnboundedReceiver<Queued>,
-        right: SemaphorePermit<'_>,
+        chain_permit: SemaphorePermit<'_>,
         recording: &Recording,
     ) -> Result<()> {
-        let (start, base, mut right, mut bytes) = (Instant::now(), writer.end, Some(right), 0);
+        let start = Instant::now();
+        let base = writer.end;
+        let mut chain_permit = Some(chain_permit);
+        let mut segment_bytes = 0;
         let mut check_at = start + self.check_interval();
+
         while let Some(Queued {
             draft,
             has_new_users,
             _memory,
         }) = self.next_draft(&writer, &mut queue, &mut check_at).await?
         {
-            let (revision, time_ms) = (draft.mark.revision, draft.time_ms);
+            let revision = draft.mark.revision;
+            let time_ms = draft.time_ms;
             if revision < writer.end.revision {
                 continue;
             }
+
             // The first segment is needed for its mark, and the last one for its time.
             let idle_ms = if writer.end == base || recording.stop.is_cancelled() {
                 0
@@ -505,19 +541,21 @@ impl Archiver {
                 IDLE_MS
             };
             if revision > writer.end.revision || time_ms > writer.end.time_ms + idle_ms {
-                bytes += draft.entries.len() as u64;
+                segment_bytes += draft.entries.len() as u64;
                 let (path, object) = writer.seal(draft).await?;
                 self.retry(async || self.archive.bucket.put(&path, object.clone()).await)
                     .await;
                 self.reported.take();
             }
             self.metrics.complete_ms.fetch_max(time_ms, Relaxed);
-            if start.elapsed() >= self.options.chain_age
-                || revision >= recording.last
-                || bytes > base_bytes.max(MIN_CHAIN_BYTES)
-                || has_new_users && start.elapsed() >= 2 * self.options.base_pause
-            {
-                drop(right.take());
+
+            // Releasing the permit lets the next chain begin. Users are stored only in a base, so new ones need that too.
+            let age = start.elapsed();
+            let is_due = age >= self.options.chain_age || revision >= recording.last;
+            let outgrew_base = segment_bytes > base_bytes.max(MIN_CHAIN_BYTES);
+            let lacks_users = has_new_users && age >= 2 * self.options.base_pause;
+            if is_due || outgrew_base || lacks_users {
+                drop(chain_permit.take());
             }
         }
         Ok(())
@@ -536,6 +574,7 @@ impl Archiver {
             {
                 return Ok(queued);
             }
+
             match writer.check(&self.archive.bucket).await {
                 Err(Error::Damaged(reason)) => {
                     self.is_urgent.set(true);
@@ -586,6 +625,7 @@ impl Archiver {
     async fn delete_expired(&self) -> Result<()> {
         let catalog = Catalog::read(&self.archive.bucket).await?;
         self.note_tests(&catalog);
+
         let current = self.current.borrow().clone().map(|(id, _)| id);
         for id in verify::expired(&catalog, self.options.keep) {
             if Some(id) != current.as_deref() {

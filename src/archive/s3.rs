@@ -48,11 +48,10 @@ impl Http {
         let uri = request.uri().clone();
         let is_secure = uri.scheme_str() != Some("http");
         let usual_port = if is_secure { 443 } else { 80 };
-        let (host, port) = (
-            uri.host().unwrap_or_default(),
-            uri.port_u16().unwrap_or(usual_port),
-        );
+        let host = uri.host().unwrap_or_default();
+        let port = uri.port_u16().unwrap_or(usual_port);
         let address = format!("{host}:{port}");
+
         // The signature covers the header, and omits the usual port.
         let signed = if port == usual_port { host } else { &address };
         request
@@ -63,6 +62,7 @@ impl Http {
             .cloned()
             .map(Uri::from)
             .unwrap_or_default();
+
         let address = Address::Tcp(address);
         let response = self.0.send(&Target { address, is_secure }, request).await?;
         let (head, body) = response.into_parts();

@@ -91,7 +91,9 @@ impl Name {
     pub(super) fn parse(name: &str) -> Option<Name> {
         let mut numbers = name.strip_suffix(".changes")?.splitn(3, '-');
         let mut next = || numbers.next()?.parse().ok();
-        let (first, revision, time_ms) = (next()?, next()?, next()?);
+        let first = next()?;
+        let revision = next()?;
+        let time_ms = next()?;
         let end = Moment { revision, time_ms };
         Some(Name { first, end })
     }
@@ -121,6 +123,7 @@ pub(super) fn open(key: Option<&Key>, path: &str, object: &[u8]) -> Result<(Segm
     if checksum.as_bytes() != expected {
         return Err(Error::damaged(path, "its checksum is wrong"));
     }
+
     let mut message = Vec::new();
     match codec::unpack(key, path, packed, &mut message) {
         // No file is involved, so this error is from zstd.

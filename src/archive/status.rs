@@ -41,7 +41,9 @@ impl Status {
                 "the archive has a backup; restore it, or give a new cluster another archive";
             return is_empty.then_some(()).ok_or_else(|| Failure::error(reason));
         }
-        let (summary, problems) = (summary(&catalog), problems(&catalog, self.max_age));
+
+        let summary = summary(&catalog);
+        let problems = problems(&catalog, self.max_age);
 
         let lines = problems
             .iter()
@@ -75,6 +77,7 @@ pub(super) fn periods(catalog: &Catalog) -> String {
                 text += &format!("  gap from {last} to {start}\n");
             }
             covered = covered.max(Some(end));
+
             let test = match &chain.test {
                 _ if chain.problem().is_some() => "damaged",
                 Some(test) if test.compared_with.is_some() => {
@@ -93,6 +96,7 @@ fn summary(catalog: &Catalog) -> String {
     let Some(chain) = catalog.newest() else {
         return "Nothing can be restored.".into();
     };
+
     let tests = catalog
         .chains
         .iter()

@@ -47,6 +47,7 @@ pub(super) async fn verify(
     let broken = catalog.broken.iter().filter(|_| id.is_none());
     let mut problems: Vec<String> = broken.map(|(_, reason)| reason.clone()).collect();
     let mut cause = None;
+
     for chain in catalog.select(id)? {
         let next = comparable(archive, &catalog, chain);
         match test(archive, chain, next).await {
@@ -66,6 +67,7 @@ pub(super) async fn verify(
             }
         }
     }
+
     if problems.is_empty() {
         Ok(())
     } else {
@@ -90,6 +92,7 @@ async fn test<'a>(
     if let Some(damage) = &chain.damage {
         return Err(Error::Damaged(damage.clone()));
     }
+
     let mut replayer = Replayer::load(archive, chain, Scratch::new()?).await?;
     if let Some(other) = next {
         replayer
@@ -101,6 +104,7 @@ async fn test<'a>(
             loaded => replayer.compare(&loaded?).await?,
         }
     }
+
     replayer.advance(Point::Revision(i64::MAX)).await?;
     Ok(next)
 }
@@ -128,6 +132,7 @@ pub(super) async fn test_and_record(
         Err(Error::Damaged(reason)) => (next, Some(reason)),
         tested => (tested?, None),
     };
+
     let result = Test {
         time_ms: now_ms(),
         segments: chain.segments.len(),
@@ -140,6 +145,7 @@ pub(super) async fn test_and_record(
         .bucket
         .put(&path, catalog::to_json(&path, &result))
         .await?;
+
     // The base of `next` was damaged after its own test.
     if let Some(next) = next.filter(|next| compared.is_none() && next.has_passed()) {
         Box::pin(test_and_record(archive, catalog, next)).await?;
@@ -153,11 +159,11 @@ pub(super) fn expired(catalog: &Catalog, keep: Duration) -> Vec<&str> {
     let is_recent = |test: &Test| age(test.time_ms) < TEST_VALIDITY;
     let is_expired = |chain: &&Chain| {
         let replaces = |later: &Chain| {
-            later.has_passed()
-                && later.test.as_ref().is_some_and(is_recent)
-                && later.manifest.base.time_ms > chain.manifest.base.time_ms
-                && (later.end.revision >= chain.end.revision
-                    || later.manifest.history != chain.manifest.history)
+            let has_just_passed = later.has_passed() && later.test.as_ref().is_some_and(is_recent);
+            let began_later = later.manifest.base.time_ms > chain.manifest.base.time_ms;
+            let is_behind = later.manifest.history == chain.manifest.history
+                && later.end.revision < chain.end.revision;
+            has_just_passed && began_later && !is_behind
         };
         age(chain.end.time_ms) > keep && catalog.chains.iter().any(replaces)
     };
@@ -166,6 +172,7 @@ pub(super) fn expired(catalog: &Catalog, keep: Duration) -> Vec<&str> {
         .iter()
         .filter(is_expired)
         .map(|chain| &chain.id[..]);
+
     // Another archiver may still upload the base of a younger remnant.
     let remnants = catalog
         .remnants

@@ -45,6 +45,7 @@ impl Base {
         database.check_digest().map_err(invalid)?;
         // Only the file knows its revision: the cluster has changed since any earlier call.
         let status = database.status(&ProgressBar::hidden()).map_err(invalid)?;
+
         let file = snapshot.with_extension("packed");
         let mut out = BufWriter::new(File::create(&file)?);
         let bar = progress::bytes(Voice::Own, "compressing", status.size);
@@ -62,6 +63,7 @@ impl Base {
         out.flush()?;
         bar.finish_and_clear();
         std::fs::remove_file(snapshot)?;
+
         let manifest = Manifest {
             cluster_id: plan.cluster_id,
             history: plan.history,
@@ -85,9 +87,11 @@ impl Base {
             .upload(&format!("{id}/{BASE}"), &self.file, &bar)
             .await?;
         bar.finish_and_clear();
+
         let path = format!("{id}/{MANIFEST}");
         let manifest = catalog::to_json(&path, &self.manifest);
         bucket.put(&path, manifest.clone()).await?;
+
         Ok(Writer {
             id: id.clone(),
             key: self.plan.key.clone(),
@@ -116,25 +120,27 @@ impl Writer {
         chain: &Chain,
         key: Option<Key>,
     ) -> Result<(Writer, Mark)> {
-        let (id, end) = (chain.id.clone(), chain.end);
-        let (mut previous, mut mark) = (chain.checksum.clone(), None);
+        let id = chain.id.clone();
+        let end = chain.end;
+        let mut previous = chain.checksum.clone();
+        let mut mark = None;
         if let Some(name) = chain.segments.iter().max_by_key(|name| name.end) {
             let path = name.path(&id);
             let (last, checksum) =
                 segment::open(key.as_ref(), &path, &archive.bucket.get(&path).await?)?;
-            (previous, mark) = (checksum, last.mark);
+            previous = checksum;
+            mark = last.mark;
         }
+
         let mark = mark.unwrap_or(Mark::without_digest(end.revision));
-        Ok((
-            Writer {
-                id,
-                end,
-                segments: chain.segments.len(),
-                key,
-                previous,
-            },
-            mark,
-        ))
+        let writer = Writer {
+            id,
+            end,
+            segments: chain.segments.len(),
+            key,
+            previous,
+        };
+        Ok((writer, mark))
     }
 
     /// Fails with [`Error::Damaged`] if the store lacks an object that this chain needs.
@@ -156,16 +162,21 @@ impl Writer {
             },
         };
         assert!(name.end > self.end, "each segment extends its chain");
+
         let rest = Segment {
             entries: Vec::new(),
             previous: self.previous.clone(),
             mark: Some(draft.mark),
         };
-        let (key, path, mut message) = (self.key.clone(), name.path(&self.id), draft.entries);
+        let key = self.key.clone();
+        let path = name.path(&self.id);
+        let mut message = draft.entries;
         message.extend(rest.encode_to_vec());
         let (object, checksum) =
             blocking(move || segment::seal(key.as_ref(), &path, &message)).await?;
-        (self.previous, self.end) = (checksum, self.end.extend(name.end));
+
+        self.previous = checksum;
+        self.end = self.end.extend(name.end);
         self.segments += 1;
         Ok((name.path(&self.id), object))
     }
