@@ -48,6 +48,7 @@ impl Database {
         check_not_moved(path)?;
         let refused = |error| Reason::open(path.display(), &error);
         let real = path.canonicalize().map_err(refused)?;
+
         let dir = real.parent().filter(|_| real.ends_with("db"));
         if let Some(dir) = dir
             && kv_storage::tables::exists(&RealDisk, dir)
@@ -56,6 +57,7 @@ impl Database {
             member.compare_with_log(dir);
             return Ok(Database::Member(member));
         }
+
         let saved = Saved::open(path).map_err(refused)?;
         Ok(if kv_etcd_files::database::is_database(path) {
             Database::Etcd(EtcdFile::open(path, saved, timeout)?.into())
@@ -71,11 +73,13 @@ impl Database {
             Database::Etcd(file) => &file.saved,
             Database::Member(_) => return Err(WITHOUT_DIGEST.into()),
         };
+
         let expected = saved.digest().ok_or(WITHOUT_DIGEST)?;
         let found = saved.compute_digest().map_err(unreadable)?;
         if found == expected {
             return Ok(());
         }
+
         let list = |sha: Sha| sha.map(|byte| byte.to_string()).join(" ");
         Err(Failure::error(format!(
             "expected sha256 [{}], got [{}]",
@@ -228,6 +232,7 @@ impl MemberTables {
         if wal::end(&RealDisk, &log).is_ok_and(is_whole) {
             return;
         }
+
         kv_cmdline::remark(format_args!(
             "Warning: the write-ahead log in {} may have changes that are not in this database yet. To include them, start \
              and stop the member once, with --force-new-cluster if the other members are lost.",

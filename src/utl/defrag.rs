@@ -28,6 +28,7 @@ impl Defrag {
         let start = Instant::now();
         let opened = MemberTables::of(dir, globals.timeout);
         let member = opened.map_err(|failure| failure.map(failed))?;
+
         let tables = &member.tables;
         let compact = || -> Result<(u64, u64), Fault> {
             let before = tables.size();
@@ -40,6 +41,7 @@ impl Defrag {
         let compacted = compact();
         bar.finish_and_clear();
         let (before, after) = compacted.map_err(|fault| Failure::from(fault).map(failed))?;
+
         if progress::is_shown(globals.voice) {
             let sizes = [before, after].map(human_size);
             kv_cmdline::remark(format_args!(

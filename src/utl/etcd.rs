@@ -25,6 +25,7 @@ impl EtcdFile {
         let lock = retry_while_in_use(timeout, || database::lock(path))?;
         let database = Database::open(path).map_err(failure)?;
         database.check_without_log().map_err(failure)?;
+
         let log = path.parent().map(|snap| snap.with_file_name("wal"));
         let has_log = |log: &&Path| wal::read::files(log).is_ok_and(|files| !files.is_empty());
         if let Some(current) = imported_as(path) {
@@ -39,6 +40,7 @@ impl EtcdFile {
                 log.display()
             ));
         }
+
         Ok(EtcdFile {
             saved,
             database,

@@ -62,6 +62,7 @@ impl Export {
             }
             export::check_target(target)?;
         }
+
         let wal_dir = Some(Path::new(&self.wal_dir)).filter(|_| !self.wal_dir.is_empty());
         let (data_dir, wal_dir) = dirs::own_dirs(Path::new(&self.data_dir), wal_dir);
         check_owner(&data_dir)?;
@@ -89,9 +90,11 @@ impl Export {
                 self.log_end
             )));
         }
+
         let bar = progress::time(globals.voice, format!("reading {}", self.data_dir));
         let (machine, view, bytes) = member.load()?;
         bar.finish_and_clear();
+
         if machine.cluster.members().len() > 1 && self.log_end.is_empty() {
             return Err(Failure::error(
                 "cannot export yet: another member may have a newer log; run --dry-run on each stopped member, choose \
@@ -104,6 +107,7 @@ impl Export {
                  export all other data",
             ));
         }
+
         let cluster_id = member.identity.cluster_id;
         let bar = progress::bytes(globals.voice, "writing", bytes);
         let export = export::Export {
@@ -154,6 +158,7 @@ fn summary(machine: &Machine, dirs: &[PathBuf]) -> String {
         machine.auth.users().len(),
         human_size(size),
     );
+
     if !machine.cluster.alarms(AlarmType::None as i32).is_empty() {
         text += "An alarm is raised. etcd rejects writes until `etcdctl alarm disarm`.\n";
     }
@@ -162,6 +167,7 @@ fn summary(machine: &Machine, dirs: &[PathBuf]) -> String {
     }
     text += "Never merge an export with an old data directory or --wal-dir of etcd.\n\
              Start etcd with the same URLs and certificates, and with:\n";
+
     let quota = if size > DEFAULT_QUOTA_BYTES / 2 {
         format!(
             " --quota-backend-bytes={}",

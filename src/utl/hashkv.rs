@@ -39,6 +39,7 @@ impl Hashkv {
         let path = Path::new(&self.words[0]);
         database::stat(path)?;
         let database = Database::open(path, globals.timeout)?;
+
         let bar = progress::time(globals.voice, format!("reading {}", path.display()));
         let hash = database.hash(self.rev);
         bar.finish_and_clear();

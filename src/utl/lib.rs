@@ -107,6 +107,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     let quiet = progress::is_shown(voice);
     let level = if quiet { Level::Warn } else { Level::Info };
     tool::start(level, telemetry::Format::Console, tool::CLIENT);
+
     let outcome = run(voice, &args);
     let in_use = matches!(&outcome, Err(failure) if failure.exit == Exit::InUse);
     if in_use && voice == Voice::Etcd {
@@ -127,6 +128,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     let Some(utl) = driver::read::<Utl>(&line, check)? else {
         return Ok(());
     };
+
     let mut globals = utl.globals;
     globals.voice = voice;
     globals.is_default_format = !line.flags.contains_key("write-out");

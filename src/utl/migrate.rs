@@ -56,6 +56,7 @@ impl Version {
                 "wrong target version format, expected \"X.Y\", got {text:?}"
             )));
         }
+
         let target = Version::parse(text);
         let target = target.ok_or_else(|| {
             let wrong = text.split('.').find(|part| part.parse::<u64>().is_err());
@@ -64,6 +65,7 @@ impl Version {
                 "failed to parse target version: strconv.ParseInt: parsing {wrong:?}: invalid syntax"
             ))
         })?;
+
         if target < LOWEST {
             return Err(Failure::args(format!(
                 "target version \"{}.{}\" not supported. Minimal \"3.5\"",
@@ -103,6 +105,7 @@ impl Migrate {
         let known = cluster.version().rsplit_once('.');
         let current = known.and_then(|(version, _)| Version::parse(version));
         let current = current.unwrap_or(target);
+
         match obstacle(current, target) {
             Some(reason) if !self.force => {
                 return Err(format!("cannot create migration plan: {reason}").into());

@@ -54,6 +54,7 @@ impl Salvage {
         let (data_dir, wal) =
             kv_etcd_files::dirs::own_dirs(&self.data_dir, self.wal_dir.as_deref());
         let (member, wal, snap) = kv_raft::member_dirs(&data_dir, wal.as_deref());
+
         let real = |dir: &Path| dir.canonicalize().unwrap_or(dir.into());
         let refused = |why| Err(format!("cannot salvage {}: {why}", data_dir.display()).into());
         if !snap.is_dir() || snap.join("db").is_file() {
@@ -65,6 +66,7 @@ impl Salvage {
         } else if real(scratch::parent(&self.file)).starts_with(real(&self.data_dir)) {
             return refused("the snapshot would be inside it; choose another directory");
         }
+
         let _lock = database::retry_while_in_use(globals.timeout, || disk::lock_dir(&member))?;
         let bar = progress::time(globals.voice, format!("reading {}", data_dir.display()));
         let report = salvage(&snap, &wal, &self.file);
@@ -79,9 +81,11 @@ impl Salvage {
 /// Writes the snapshot `file`, and returns the report as text and as JSON.
 fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
     kv_raft::check_pair(&RealDisk, wal, snap)?;
-    let (remains, scratch) = (Remains::read(snap)?, Scratch::beside(file)?);
+    let remains = Remains::read(snap)?;
+    let scratch = Scratch::beside(file)?;
     let tables = Tables::open_offline(&scratch.join("tables"))?;
     tables.load(remains.small_tables())?;
+
     let flushed = Machine::restore(&tables, &Default::default())?;
     let next = flushed.applied().map_or(0, |last| last.index + 1);
     let (mut entries, is_log_whole) = wal::salvage(wal, next, &scratch.join(""))?;
@@ -91,19 +95,24 @@ fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
 
     let mut losses = Losses::default();
     // The log can replace the end of the journal.
-    if remains.is_journal_whole || is_log_whole && remains.has_listed_segments() {
+    let knows_segments =
+        remains.is_journal_whole || (is_log_whole && remains.has_listed_segments());
+    if knows_segments {
         remains.listed_records(&mut |found| tables.load(losses.copy(found)?))?;
     } else {
         remains.all_records(&mut |found| tables.load(losses.copy(found)?))?;
-        (losses.journal, losses.history) = (true, losses.last.main);
+        losses.journal = true;
+        losses.history = losses.last.main;
         entries.clear();
     }
     losses.log = !is_log_whole || losses.journal;
+
     if losses.gap > 0 {
         // Only an upper bound of the last revision is known, so the log cannot continue it.
         losses.end_gap(losses.last.main.max(flushed.store.compacted()) + losses.gap);
         losses.log |= !std::mem::take(&mut entries).is_empty();
     }
+
     if losses.history > flushed.store.compacted().max(0) {
         let mut batch = Batch::default();
         compact::begin_at(&mut batch, losses.history);
@@ -119,6 +128,7 @@ fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
         }
         tables.load(kv_raft::apply_entry(&mut machine, &tables, entry)?)?;
     }
+
     let temporary = scratch.join("snapshot");
     saved::write_snapshot(&machine, &tables, false, &temporary)?;
     Scratch::publish(&temporary, file)?;
@@ -167,18 +177,21 @@ impl Losses {
                 }
             }
         };
+
         // Segments overlap after an interrupted rewrite.
         if at <= self.last {
             return Ok(batch);
         }
         self.end_gap(at.main - i64::from(at.sub == 0));
         self.last = at;
+
         self.keys.remove(&kv.key);
         self.leases.remove(&kv.key);
         if kv.lease != 0 {
             self.leases
                 .insert(Bytes::copy_from_slice(&kv.key), kv.lease);
         }
+
         if let Some(bytes) = bytes.or_else(|| self.lose(at.main, kv)) {
             batch.put(Table::Revisions, record::key(at).to_vec(), bytes);
         }
@@ -195,6 +208,7 @@ impl Losses {
         if version > 0 {
             self.keys.insert(key.clone(), revision);
         }
+
         let deleted = KeyValue {
             key,
             ..KeyValue::default()
@@ -211,8 +225,11 @@ impl Losses {
     }
 
     fn report(&self, machine: &Machine, file: &str) -> (String, Value) {
-        let (revision, keys) = (machine.store.revision(), machine.store.live_keys());
-        let (leases, users) = (machine.lessor.len(), machine.auth.users().len());
+        let revision = machine.store.revision();
+        let keys = machine.store.live_keys();
+        let leases = machine.lessor.len();
+        let users = machine.auth.users().len();
+
         let mut lost = Vec::new();
         for (key, revision) in &self.keys {
             lost.push(format!(
@@ -245,6 +262,7 @@ impl Losses {
         if self.history > 0 {
             lost.push(format!("the history up to revision {}.", self.history));
         }
+
         let mut text = String::from_iter(lost.iter().map(|what| format!("Lost: {what}\n")));
         text += match (self.log, machine.auth.is_enabled()) {
             _ if lost.is_empty() => "Nothing is lost.\n",
@@ -256,6 +274,7 @@ impl Losses {
                 "Warning: AUTHENTICATION IS OFF in the snapshot. If it was on, turn it on before clients can connect.\n"
             }
         };
+
         let flags = if lost.is_empty() {
             ""
         } else {
@@ -265,6 +284,7 @@ impl Losses {
             "Salvaged revision {revision} to {file}: {keys} keys, {leases} leases, {users} users.\n{text}\
              Next, with the member's --name and cluster flags:\n  kv utl snapshot restore {file} --data-dir=NEW{flags}\n"
         );
+
         let json = json!({
             "revision": revision,
             "keys": keys,

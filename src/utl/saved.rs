@@ -42,6 +42,7 @@ impl Saved {
             file.read_exact_at(&mut found, length)?;
             digest = Some(found);
         }
+
         Ok(Saved {
             path: path.to_path_buf(),
             file,
@@ -57,7 +58,8 @@ impl Saved {
 
     /// Computes the digest of the stream.
     pub fn compute_digest(&self) -> io::Result<Sha> {
-        let (mut hash, mut stream) = (digest::Context::new(&digest::SHA256), self.stream());
+        let mut hash = digest::Context::new(&digest::SHA256);
+        let mut stream = self.stream();
         let mut piece = vec![0; PIECE_BYTES];
         loop {
             match stream.read(&mut piece)? {
@@ -94,9 +96,11 @@ impl Saved {
 
     /// Reads the revisions table from the file.
     fn records(&self) -> Records<'_> {
-        let (mut stream, mut import, mut ahead) =
-            (self.stream(), Import::default(), VecDeque::new());
+        let mut stream = self.stream();
+        let mut import = Import::default();
+        let mut ahead = VecDeque::new();
         let mut piece = vec![0; PIECE_BYTES];
+
         let mut next = move || {
             while ahead.is_empty() {
                 let read = stream.read(&mut piece);
@@ -104,6 +108,7 @@ impl Saved {
                 if read == 0 {
                     break;
                 }
+
                 for record in import.push(&piece[..read])?.writes {
                     if let Write::Put { table, key, value } = record
                         && table == Table::Revisions
@@ -144,6 +149,7 @@ pub fn write_snapshot(
 ) -> tables::Result<()> {
     let failed = |error| Fault::Stopped(format!("cannot write the snapshot: {error}"));
     let unwritten = |error| Fault::io("write", path, error);
+
     let mut export = Export::begin(machine);
     if is_for_etcd {
         if export::has_v2_data(machine) {
@@ -154,9 +160,11 @@ pub fn write_snapshot(
         export = export.with_format(export::Database::new(machine, None, |_: &Record| true));
         while !export.measure(view).map_err(failed)? {}
     }
+
     let mut options = File::options();
     let file = options.write(true).create_new(true).mode(0o600).open(path);
     let mut file = file.map_err(unwritten)?;
+
     let mut hash = digest::Context::new(&digest::SHA256);
     while let Some(part) = export.next(view).map_err(failed)? {
         hash.update(&part);

@@ -76,10 +76,10 @@ impl Drop for Scratch {
 fn remove_abandoned(parent: &Path) {
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
         let path = entry.path();
-        if entry.file_name().to_string_lossy().starts_with(PREFIX)
+        let is_abandoned = entry.file_name().to_string_lossy().starts_with(PREFIX)
             && fs::read_dir(&path).is_ok_and(|mut files| files.next().is_some())
-            && RealDisk.lock(&path).is_ok()
-        {
+            && RealDisk.lock(&path).is_ok();
+        if is_abandoned {
             fs::remove_dir_all(path).ok();
         }
     }

@@ -55,9 +55,11 @@ fn status(words: &[OsString], globals: &Globals) -> Result<(), Failure> {
             "snapshot status requires exactly one argument",
         ));
     };
+
     let path = Path::new(path);
     database::stat(path)?;
     globals.format()?;
+
     let database = Database::open(path, globals.timeout)?;
     let bar = match (&database, path.metadata()) {
         (Database::Saved(_), Ok(file)) => progress::bytes(globals.voice, "verifying", file.len()),
@@ -171,9 +173,12 @@ impl Restore {
                 "--mark-compacted required if --revision-bump > 0",
             ));
         }
+
         let restore = self.restore()?;
-        let (data, wal) = (restore.data_dir.clone(), restore.wal_dir.clone());
+        let data = restore.data_dir.clone();
+        let wal = restore.wal_dir.clone();
         let planned = restore.plan()?;
+
         let path = Path::new(path);
         let log_step = |what: &str| {
             let wal = wal.clone().unwrap_or_else(|| data.join("member/wal"));
@@ -187,16 +192,19 @@ impl Restore {
             );
         };
         log_step("restoring snapshot");
+
         let database = Database::open(path, globals.timeout)?;
         if !self.skip_hash_check {
             let _bar = progress::time(globals.voice, "checking the SHA-256".into());
             database.check_digest()?;
         }
+
         // Verify the whole snapshot before writing anything.
         let size = path.metadata().map_or(0, |file| file.len());
         let bar = progress::bytes(globals.voice, "verifying", size);
         let status = database.status(&bar)?;
         bar.finish_and_clear();
+
         let bar = progress::bytes(globals.voice, "restoring", size);
         let made = planned.run_from(&status, &mut |keep| {
             database.read(&bar, &mut |batch| keep(batch).map_err(ReadError::Fault))
@@ -204,6 +212,7 @@ impl Restore {
         bar.finish_and_clear();
         made.map_err(Reason::from)?;
         log_step("restored snapshot");
+
         if progress::is_shown(globals.voice) {
             let data = data.display();
             kv_cmdline::remark(format_args!(
