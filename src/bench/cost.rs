@@ -98,12 +98,14 @@ impl Meter {
         let (stop, stopped) = oneshot::channel();
         let (ready, is_ready) = oneshot::channel();
         let (result, members) = oneshot::channel();
+
         // If the thread or its runtime cannot start, the load still runs, only without member metrics.
         let _ = threads::spawn("meter", move || {
             if let Ok(runtime) = Builder::new_current_thread().enable_all().build() {
                 let _ = result.send(runtime.block_on(watch(endpoints, ready, stopped)));
             }
         });
+
         let _ = is_ready.await;
         Meter { stop, members }
     }
@@ -125,6 +127,7 @@ async fn watch(
         samples: Vec::new(),
     };
     let mut members: Vec<Member> = endpoints.iter().map(member).collect();
+
     let mut sample = async || {
         let pages = endpoints.iter().map(async |endpoint| {
             let page = endpoint.http_get("/metrics", SCRAPE_TIMEOUT).await.ok()?;
@@ -134,6 +137,7 @@ async fn watch(
             member.samples.extend(sample);
         }
     };
+
     sample().await;
     let _ = ready.send(());
     loop {

@@ -192,8 +192,8 @@ impl Global {
 
     /// Returns true if `--sample` prints each second's line while the load runs.
     pub(crate) fn samples_live(&self) -> bool {
-        let is_read = self.voice == Voice::Own && Terminal::output().is_some();
-        self.sample && is_read && self.write_out != Form::Json
+        let is_for_person = self.voice == Voice::Own && Terminal::output().is_some();
+        self.sample && is_for_person && self.write_out != Form::Json
     }
 
     /// Builds the client configuration, with the endpoints rotated to start at index `first`.
@@ -203,10 +203,12 @@ impl Global {
             cluster_key: tls::Issuance::for_command(&self.cluster_key_file, !self.user.is_empty()),
             ..tls::Options::from_files(&self.cert, &self.key, &self.cacert)
         };
+
         let mut endpoints = self.endpoints.clone();
         endpoints.rotate_left(first % self.endpoints.len().max(1));
         let mut config = Config::new(endpoints);
         (config.dialer, config.tls) = Dialer::of_user(options)?;
+
         if !self.dial_timeout.is_zero() {
             config.dial_timeout = self.dial_timeout;
         }
@@ -231,6 +233,7 @@ impl Global {
             }
             connections.push(client);
         }
+
         self.reach(&connections[0]).await?;
         let clients = connections.iter().cycle();
         Ok(clients
@@ -245,6 +248,7 @@ impl Global {
         if self.dial_timeout.is_zero() {
             return Ok(reach.await?);
         }
+
         let reached = tokio::time::timeout(self.dial_timeout, reach).await;
         let late = |_| {
             let endpoints = self.endpoints.join(", ");

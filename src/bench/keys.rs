@@ -28,6 +28,7 @@ impl KeySpace {
         if !zipf.is_finite() || zipf < 0.0 {
             return Err(format!("expected --zipf to be 0 or more, got ({zipf})").into());
         }
+
         let order = match sequential {
             true => Order::Sequential,
             false if zipf > 0.0 => Order::Skewed(Zipf::new(size, zipf)),

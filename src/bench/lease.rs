@@ -32,6 +32,7 @@ impl LeaseKeepalive {
                 .await?;
             leases.push((client.lease(), granted.id));
         }
+
         let plan = global.plan(self.total, self.rate);
         load::run(global, "lease-keepalive", &leases, plan, |lease, _| {
             let (client, id) = lease;

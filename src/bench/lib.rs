@@ -81,6 +81,7 @@ pub fn program(voice: Voice) -> clap::Command {
     if voice == Voice::Etcd {
         return program;
     }
+
     let program = program.about(
         "Measure the performance of a cluster\n\n\
          Without a command, it sends a mix of requests: see --mix.",
@@ -89,6 +90,7 @@ pub fn program(voice: Voice) -> clap::Command {
         flag.help("Run this many clients, each with one request at a time; 0 means one for each connection")
             .default_value("0")
     });
+
     let variables = [
         ("endpoints", "ETCDCTL_ENDPOINTS"),
         ("user", "ETCDCTL_USER"),
@@ -111,8 +113,10 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Ok(line) => line,
         Err(failure) => return usage_error(voice, &failure),
     };
+
     // Flags without a command select the mixed load.
-    if voice == Voice::Own && line.path.len() == 1 && !line.flags.is_empty() {
+    let has_only_flags = line.path.len() == 1 && !line.flags.is_empty();
+    if voice == Voice::Own && has_only_flags {
         line.lacks_command = false;
     }
     end(voice, run(voice, &line))
@@ -145,6 +149,7 @@ fn run(voice: Voice, line: &Line<'_>) -> Result<(), Failure> {
         let about = line.command().get_about().cloned().unwrap_or_default();
         kv_cmdline::write(format!("{about}\n\n").as_bytes())?;
     }
+
     let takes_none = voice == Voice::Own && line.command().get_positionals().next().is_none();
     let check = |line: &Line<'_>| match line.words.first() {
         // The argument is probably an endpoint, and ignoring it would send the load to the wrong server.
@@ -157,6 +162,7 @@ fn run(voice: Voice, line: &Line<'_>) -> Result<(), Failure> {
     let Some(bench) = driver::read::<Bench>(line, check)? else {
         return Ok(());
     };
+
     let mut global = bench.global;
     global.voice = voice;
     if voice == Voice::Own && global.clients == 0 {
@@ -164,8 +170,10 @@ fn run(voice: Voice, line: &Line<'_>) -> Result<(), Failure> {
     }
     let command = bench.command.unwrap_or(Command::Mixed(bench.mixed));
     global.complete()?;
+
     let runtime = command.runtime().enable_all().build()?;
     let outcome = task::run(&runtime, command.run(&global));
+
     // Add the usage text to errors about arguments.
     let outcome = outcome.map_err(|failure| match failure.exit {
         Exit::BadArgs if voice == Voice::Etcd => Failure {

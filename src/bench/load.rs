@@ -44,6 +44,7 @@ impl<const KINDS: usize> Shares<KINDS> {
             }
             rest -= share;
         }
+
         // Floating-point rounding can leave no request type chosen. Then use the last type whose share is not zero.
         self.0
             .iter()
@@ -96,6 +97,7 @@ impl Forecast {
         if !plan.duration.is_zero() {
             return plan.duration.checked_sub(start.elapsed());
         }
+
         let sent = self.sent.load(Ordering::Relaxed);
         let ratio = plan.total.saturating_sub(sent) as f64 / sent as f64;
         Duration::try_from_secs_f64(start.elapsed().as_secs_f64() * ratio).ok()
@@ -112,14 +114,17 @@ impl Run {
             Voice::Own => Some(Meter::start(&global.config(0)?).await),
             Voice::Etcd => None,
         };
+
         let start = Instant::now();
         let recorders = names.map(|_| Recorder::new(start));
         let names = names.into_iter().map(String::from);
         let named: Vec<(String, Recorder)> = names.zip(recorders.iter().cloned()).collect();
+
         let forecast = Arc::new(Forecast::default());
         let shown = (global.voice == Voice::Own).then(|| forecast.clone());
         let writing =
             Progress::of(global).map(|progress| progress.write(start, named.clone(), shown));
+
         let run = Run {
             start,
             progress: writing.map(|writing| task::spawn("progress", writing)),
@@ -145,6 +150,7 @@ impl Run {
         } else {
             clients
         };
+
         // The schedule begins once the workers exist. Allocating them takes milliseconds, which would count as latency.
         let pacer = LazyLock::new(|| Pacer::new(plan));
         let workers = (0..worker_count).map(async |worker| {
@@ -163,6 +169,7 @@ impl Run {
             drop(progress);
             Progress::clear();
         }
+
         let parts = self.recorders.iter();
         let parts = parts.map(|(name, recorder)| Part::new(name, recorder.report(elapsed)));
         let parts = parts.collect();
@@ -206,6 +213,7 @@ impl Progress {
             let kinds = recorders.iter();
             let kinds = kinds.map(|(name, recorder)| (&name[..], recorder.last_second(now)));
             let text = terminal::second(second, &kinds.collect::<Vec<_>>());
+
             match self {
                 Progress::Appending => {
                     // Ignore write errors: the terminal may be gone.

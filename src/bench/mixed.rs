@@ -77,6 +77,7 @@ fn shares(text: &str) -> Result<Shares<{ KINDS.len() }>, Failure> {
         };
         shares[kind] += f64::from(share);
     }
+
     if shares.iter().any(|share| *share > 0.0) {
         Ok(Shares(shares))
     } else {
@@ -104,6 +105,7 @@ impl Mixed {
         let clients = global.connect().await?;
         let control_client = clients[0].with_new_connections()?;
         let watches: Vec<kv_client::Watch> = clients.iter().map(Client::watch).collect();
+
         let workload = Workload {
             prefix: format!("bench/{:08x}/", fastrand::u32(..)),
             keys,
@@ -112,6 +114,7 @@ impl Mixed {
             revisions: vec![Cell::new(0); keys.size() as usize],
             is_written: Cell::new(false),
         };
+
         let all = Keys::prefix(workload.prefix.as_bytes());
         let created = workload.create_keys(&control_client).await?;
         let request = all.clone().watch_from(created + 1);
@@ -122,10 +125,13 @@ impl Mixed {
         let requests = async {
             let plan = global.plan(self.total, self.rate);
             run.drive(plan, clients.len(), |job| {
-                let client = job.worker % clients.len();
-                let (client, watch) = (&clients[client], &watches[client]);
-                let (kind, key) = (mix.pick(), workload.keys.pick(job.n));
-                let (workload, recorder) = (&workload, &recorders[kind]);
+                let index = job.worker % clients.len();
+                let client = &clients[index];
+                let watch = &watches[index];
+                let kind = mix.pick();
+                let key = workload.keys.pick(job.n);
+                let workload = &workload;
+                let recorder = &recorders[kind];
                 async move {
                     let done = match KINDS[kind] {
                         "put" => workload.put(client, key, job.due).await,
@@ -137,11 +143,13 @@ impl Mixed {
                 }
             })
             .await;
+
             let ended = workload.end(&control_client).await;
             workload.is_written.set(true);
             ended
         };
         let ended = tokio::try_join!(requests, workload.listen(&mut watcher, &recorders[4]));
+
         let outcome = run.end().await.own_load();
         control_client.kv().delete(all.deletion()).await?;
         ended?;
@@ -170,6 +178,7 @@ impl Workload {
         let keys: Vec<u64> = (0..self.keys.size()).collect();
         // Put only as many keys into one transaction as stay below the server's request size limit.
         let fitting = BYTES_PER_TXN / (self.filler as usize + STAMP_BYTES);
+
         let mut revision = 0;
         for keys in keys.chunks(fitting.clamp(1, PUTS_PER_TXN)) {
             let puts = keys
@@ -224,6 +233,7 @@ impl Workload {
             let nanos = u64::from_be_bytes(*kv.value.first_chunk()?);
             Some(self.start + Duration::from_nanos(nanos))
         };
+
         loop {
             let is_written = self.is_written.get();
             let response = match next(watcher).await {
@@ -231,6 +241,7 @@ impl Workload {
                 Err(kv_client::Error::DeadlineExceeded) if !is_written => continue,
                 response => response?,
             };
+
             let now = Instant::now();
             let mut kvs = response.events.iter().filter_map(|event| event.kv.as_ref());
             received.latencies(now, kvs.clone().filter_map(due).map(|due| now - due));

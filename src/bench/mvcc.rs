@@ -89,6 +89,7 @@ impl Mvcc {
                 "--cpuprofile and --memprofile have no effect: kv does not write Go profiles\n",
             );
         }
+
         let name = format!("kv-mvcc-bench-{}", std::process::id());
         let dir = std::env::temp_dir().join(name);
         fs::create_dir_all(&dir)?;
@@ -103,19 +104,22 @@ impl Mvcc {
         if global.voice == Voice::Etcd {
             kv_cmdline::say(r#"{"level":"info","msg":"kvstore restored","current-rev":1}"#);
         }
+
         let interval = Duration::from_millis(self.batch_interval.max(0) as u64);
-        let each = if wanted.txn { wanted.txn_ops.max(0) } else { 1 };
+        let puts_per_txn = if wanted.txn { wanted.txn_ops.max(0) } else { 1 };
         let start = Instant::now();
         let recorder = Recorder::new(start);
-        let (mut flushed, mut waiting) = (start, 0);
+        let mut flushed = start;
+        let mut waiting = 0;
         for _ in 0..wanted.total {
-            let pairs = (0..each).map(|_| {
+            let pairs = (0..puts_per_txn).map(|_| {
                 (
                     random_bytes(wanted.key_size),
                     random_bytes(wanted.value_size),
                 )
             });
             let request = TxnRequest::of(pairs.map(|(key, value)| put(key, value)));
+
             let due = Instant::now();
             let mut batch = Batch::default();
             let origin = Origin::default();
@@ -123,16 +127,20 @@ impl Mvcc {
             put.expect("a put without a lease cannot fail");
             store.end_entry();
             tables.write(batch, 0);
+
             waiting += 1;
             if waiting >= self.batch_limit || flushed.elapsed() >= interval {
                 tables.flush()?;
-                (flushed, waiting) = (Instant::now(), 0);
+                flushed = Instant::now();
+                waiting = 0;
             }
+
             // Record each key of the transaction as one request.
-            let latency = due.elapsed() / each.max(1) as u32;
+            let latency = due.elapsed() / puts_per_txn.max(1) as u32;
             let now = Instant::now();
-            (0..each).for_each(|_| recorder.latency(now, latency));
+            (0..puts_per_txn).for_each(|_| recorder.latency(now, latency));
         }
+
         Ok(Outcome {
             parts: vec![Part::new("put", recorder.report(start.elapsed()))],
             ..Outcome::default()

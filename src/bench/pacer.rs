@@ -66,7 +66,8 @@ pub(crate) struct Pacer {
 
 impl Pacer {
     pub(crate) fn new(plan: Plan) -> Pacer {
-        let (start, due) = (Instant::now(), Arc::new(Semaphore::new(0)));
+        let start = Instant::now();
+        let due = Arc::new(Semaphore::new(0));
         if plan.rate == 0 {
             due.close();
         } else {
@@ -74,6 +75,7 @@ impl Pacer {
             let started = threads::spawn("pacer", move || keep_rate(plan, start, &due));
             started.expect("the system can start a thread");
         }
+
         Pacer {
             plan,
             start,
@@ -86,6 +88,7 @@ impl Pacer {
         if let Ok(permit) = self.due.acquire().await {
             permit.forget();
         }
+
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let after = match self.plan.rate {
             // Without a rate limit, a request is due when a client is free.
@@ -106,6 +109,7 @@ fn keep_rate(plan: Plan, start: Instant, due: &Weak<Semaphore>) {
         if !plan.includes(number, after) {
             break;
         }
+
         let early = (start + after).saturating_duration_since(Instant::now());
         if !early.is_zero() {
             thread::sleep(early);
@@ -115,6 +119,7 @@ fn keep_rate(plan: Plan, start: Instant, due: &Weak<Semaphore>) {
             None => return,
         }
     }
+
     if let Some(due) = due.upgrade() {
         due.close();
     }

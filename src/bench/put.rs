@@ -60,9 +60,11 @@ impl Put {
         let clients = global.connect().await?;
         let value = global.values(self.val_size);
         let compactor = (!self.compact_interval.is_zero()).then(|| {
-            let (interval, delta) = (self.compact_interval, self.compact_index_delta);
+            let interval = self.compact_interval;
+            let delta = self.compact_index_delta;
             task::spawn("compact", compact(clients[0].clone(), interval, delta))
         });
+
         let plan = global.plan(self.total, self.rate);
         let measured = load::run(global, "put", &clients, plan, |client, n| {
             let key = [self.prefix.as_bytes(), &key(keys.pick(n), self.key_size)].concat();
@@ -71,6 +73,7 @@ impl Put {
         });
         let mut outcome = measured.await?.with_blank_lines();
         drop(compactor);
+
         if self.check_hashkv {
             outcome.remarks = hash(global).await?;
         }
@@ -85,6 +88,7 @@ async fn compact(client: Client, interval: Duration, delta: i64) {
         let Ok(reply) = client.kv().range(here).await else {
             continue;
         };
+
         let revision = reply.header.map_or(0, |header| header.revision) - delta;
         if revision > 0 {
             let request = CompactionRequest::at(revision);

@@ -80,7 +80,8 @@ pub(super) fn bounds(key: Vec<u8>, end: Option<Vec<u8>>, prefix: bool) -> (Vec<u
 
 impl Range {
     fn check(&self) -> Result<(), Failure> {
-        if self.words.len() > 2 || (self.words.is_empty() && !self.prefix) {
+        let lacks_key = self.words.is_empty() && !self.prefix;
+        if self.words.len() > 2 || lacks_key {
             return Err(Failure::args(
                 "range needs a key, and optionally the end of the range",
             ));
@@ -98,6 +99,7 @@ impl Range {
         self.check()?;
         let linearizable = announce(&self.consistency, global)?;
         let clients = global.connect().await?;
+
         let mut words = parse::bytes(self.words).into_iter();
         let (key, range_end) = bounds(words.next().unwrap_or_default(), words.next(), self.prefix);
         let request = RangeRequest {
@@ -109,6 +111,7 @@ impl Range {
             keys_only: self.keys_only,
             ..Default::default()
         };
+
         let plan = global.plan(self.total, self.rate);
         load::run(global, "range", &clients, plan, |client, _| {
             let request = request.clone();

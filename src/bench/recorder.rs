@@ -122,6 +122,7 @@ impl Recorder {
         let rest = Second::of(&measurements.now);
         let seconds = measurements.seconds.iter().copied();
         let seconds = seconds.chain((rest.requests > 0).then_some(rest)).collect();
+
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         Report {
             began: now.unwrap_or_default().saturating_sub(elapsed).as_secs(),

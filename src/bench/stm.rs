@@ -87,7 +87,8 @@ enum Lock {
 impl Stm {
     fn check(&self) -> Result<Isolation, Failure> {
         let expected = |what| Err(Failure::error(format!("expected {what}")));
-        let (keys, percent) = (self.keys, self.txn_wr_percent);
+        let keys = self.keys;
+        let percent = self.txn_wr_percent;
         if keys <= 0 {
             return expected(format!("positive --keys, got ({keys})"));
         }
@@ -104,6 +105,7 @@ impl Stm {
             let given = &self.stm_locker;
             return Err(Failure::error(format!("unexpected stm locker {given:?}")));
         }
+
         let isolation = Isolation::parse(&self.isolation);
         isolation.ok_or_else(|| Failure::args("invalid --isolation: use c (read committed), r (repeatable reads), s (serializable) or ss (snapshot)"))
     }
@@ -133,6 +135,7 @@ impl Stm {
             let lock = self.lock(&client).await?;
             clients.push((client, lock));
         }
+
         let mut plan = global.plan(self.total, self.rate);
         // With a lock, force a closed loop: each client's lock serves one transaction at a time, so the client must
         // wait for each response.
@@ -141,6 +144,7 @@ impl Stm {
             lock.around(client, self.apply(client, isolation))
         });
         let outcome = measured.await?;
+
         for (_, lock) in clients {
             if let Lock::Client(session) | Lock::Rpc(session) = lock {
                 session.close().await;
@@ -154,6 +158,7 @@ impl Stm {
         let keys = self.choose();
         let written = keys.len() as i64 * self.txn_wr_percent / 100;
         let written = &keys[..written as usize];
+
         loop {
             let mut conditions = Vec::new();
             let mut revision = 0;
@@ -170,12 +175,14 @@ impl Stm {
                 if revision == 0 {
                     revision = answer.header.unwrap_or_default().revision;
                 }
+
                 let modified = answer.kvs.first().map_or(0, |kv| kv.mod_revision);
                 if isolation != Isolation::Committed {
                     let unchanged = TargetUnion::ModRevision(modified);
                     conditions.push(compare(key, unchanged));
                 }
             }
+
             let puts = written
                 .iter()
                 .map(|key| put(key.clone(), random_bytes(self.val_size)));

@@ -51,12 +51,14 @@ impl TxnPut {
                 self.txn_ops, self.key_space_size
             )));
         }
+
         let clients = global.connect().await?;
         let value = global.values(self.val_size);
-        let each = u64::try_from(self.txn_ops).unwrap_or_default();
+        let puts_per_txn = u64::try_from(self.txn_ops).unwrap_or_default();
+
         let plan = global.plan(self.total, self.rate);
         let measured = load::run(global, "txn-put", &clients, plan, |client, n| {
-            let numbers = n * each..(n + 1) * each;
+            let numbers = n * puts_per_txn..(n + 1) * puts_per_txn;
             let puts = numbers.map(|n| put(key(keys.pick(n), self.key_size), value()));
             let request = TxnRequest::of(puts);
             async move { client.kv().txn(request).await.map(drop) }
@@ -125,6 +127,7 @@ impl TxnMixed {
         let value = global.values(self.val_size);
         let read = self.read(!linearizable);
         let counts = [AtomicU64::new(0), AtomicU64::new(0)];
+
         let names = ["txn-mixed-read", "txn-mixed-write"];
         let (run, recorders) = Run::begin(global, names).await?;
         let plan = global.plan(self.total, self.rate);
@@ -135,12 +138,14 @@ impl TxnMixed {
             } else {
                 read.clone()
             };
+
             counts[usize::from(writes)].fetch_add(1, Ordering::Relaxed);
             let recorder = &recorders[usize::from(writes)];
             let kv = clients[job.worker % clients.len()].kv();
             async move { recorder.ended(job.due, &kv.txn(request).await) }
         })
         .await;
+
         let [reads, writes] = counts.map(AtomicU64::into_inner);
         let headings = [
             format!("Total Read Ops: {reads}\nDetails:"),

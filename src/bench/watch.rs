@@ -119,14 +119,17 @@ impl Watch {
             filler: Box::new(Vec::new),
             puts: global.plan(self.put_total, self.put_rate).counted()?,
         };
+
         let clients = global.connect().await?;
         let (run, [created]) = Run::begin(global, ["watch-make"]).await?;
         let streams = fan_out.create(&clients, &created).await?;
         let creation = run.end().await;
+
         let (run, [received]) = Run::begin(global, ["watch-put"]).await?;
         fan_out
             .put(&clients, streams, &run, None, &received)
             .await?;
+
         Ok(creation.then(run.end().await).with_headings([
             "Watch creation summary:\n".into(),
             "Watch events received summary:\n".into(),
@@ -144,16 +147,19 @@ impl WatchLatency {
             filler: Box::new(global.values(self.val_size - STAMP_BYTES as i64)),
             puts: global.plan(self.put_total, self.put_rate).counted()?,
         };
+
         let clients = global.connect().await?;
         let streams = fan_out
             .create(&clients, &Recorder::new(Instant::now()))
             .await?;
+
         let names = ["watch-latency-put", "watch-latency-watch"];
         let (run, [put, received]) = Run::begin(global, names).await?;
         let first = &clients[..1];
         fan_out
             .put(first, streams, &run, Some(&put), &received)
             .await?;
+
         Ok(run.end().await.with_headings([
             "\nPut summary:\n".into(),
             "\nWatch events summary:\n".into(),
@@ -170,8 +176,11 @@ impl WatchGet {
             let request = PutRequest::new(KEY, n.to_string());
             let response = clients[0].kv().put(request).await?;
             let revision = response.header.unwrap_or_default().revision;
-            first = if n == 0 { revision } else { first };
+            if n == 0 {
+                first = revision;
+            }
         }
+
         let request = RangeRequest {
             key: b"abc".to_vec(),
             serializable: true,
@@ -180,6 +189,7 @@ impl WatchGet {
         let reader = clients[0].with_new_connections()?;
         // Warm up, because the first request also waits for the connection.
         reader.kv().range(request.clone()).await?;
+
         let streams =
             (0..self.streams.max(1) as usize).map(|n| Stream::open(&clients[n % clients.len()]));
         let mut streams: Vec<Stream> = streams.collect();
@@ -189,6 +199,7 @@ impl WatchGet {
             let request = Keys::one(KEY).watch_from(first);
             streams[stream].add(request, self.events.max(1) as u64)?;
         }
+
         let received = Recorder::new(run.start);
         let is_over = Cell::new(false);
         let listening = async {
@@ -206,6 +217,7 @@ impl WatchGet {
                 }
             }
         };
+
         let (received, ()) = tokio::join!(listening, reading);
         received?;
         let headings = ["Get during watch summary:\n".into()];
@@ -222,6 +234,7 @@ impl FanOut {
             let own = (self.puts.total.saturating_add(keys - 1 - n as u64)) / keys;
             *puts.entry(key).or_default() += own;
         }
+
         let mut streams = Vec::new();
         for n in 0..self.streams.max(0) as usize {
             let mut stream = Stream::open(&clients[n % clients.len()]);
@@ -233,6 +246,7 @@ impl FanOut {
                     prev_kv: self.prev_kv,
                     ..Default::default()
                 };
+
                 let due = Instant::now();
                 stream.add(request, puts[&key[..]])?;
                 stream.created().await?;
@@ -258,6 +272,7 @@ impl FanOut {
             let value = [&stamp.to_be_bytes()[..], &(self.filler)()].concat();
             let request = PutRequest::new(key, value);
             let kv = clients[job.worker % clients.len()].kv();
+
             async move {
                 let answer = kv.put(request).await;
                 match (puts, answer) {
@@ -267,6 +282,7 @@ impl FanOut {
                 }
             }
         });
+
         let ((), listened) = tokio::join!(putting, listen(streams, run.start, received));
         listened
     }
@@ -329,7 +345,9 @@ impl Stream {
 
     /// Reads the expected events, and records the time from each put's due time to its arrival.
     async fn read(mut self, start: Instant, received: Recorder) {
-        let (mut seen, mut arrived, mut ages) = (0, Vec::new(), Vec::new());
+        let mut seen = 0;
+        let mut arrived = Vec::new();
+        let mut ages = Vec::new();
         while seen < self.expected {
             let more = async {
                 arrived.extend(self.responses.recv().await);
@@ -342,12 +360,14 @@ impl Stream {
             if tokio::time::timeout(EVENT_TIMEOUT, more).await.is_err() {
                 return received.failure("events are missing");
             }
+
             let now = Instant::now();
             let age = |event: &Event| {
                 let stamp = event.kv.as_ref()?.value.first_chunk::<STAMP_BYTES>()?;
                 let due = start + Duration::from_nanos(u64::from_be_bytes(*stamp));
                 Some(now - due)
             };
+
             let mut fault = None;
             for response in arrived.drain(..) {
                 match response {
@@ -359,6 +379,7 @@ impl Stream {
                     }
                 }
             }
+
             received.latencies(now, ages.drain(..));
             if let Some(fault) = fault {
                 return received.failure(&fault);

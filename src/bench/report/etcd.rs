@@ -29,6 +29,7 @@ pub(crate) fn text(report: &Report, precise: bool, sample: bool) -> String {
             seconds(report, &mut out);
         }
     }
+
     if !report.errors.is_empty() {
         out.push_str("\nError distribution:\n");
         for (message, count) in &report.errors {
@@ -39,9 +40,9 @@ pub(crate) fn text(report: &Report, precise: bool, sample: bool) -> String {
 }
 
 fn summary(report: &Report, out: &mut String, precise: bool) {
-    let (all, seconds) = (&report.latencies, |nanos: f64| {
-        number(nanos / NANOS, precise)
-    });
+    let all = &report.latencies;
+    let seconds = |nanos: f64| number(nanos / NANOS, precise);
+
     out.push_str("\nSummary:\n");
     let rows = [
         ("Total", number(report.elapsed.as_secs_f64(), precise)),
@@ -64,12 +65,14 @@ fn histogram(report: &Report, out: &mut String, precise: bool) {
         .map(|n| fastest + (n as f64 * step) as u64)
         .chain([slowest])
         .collect();
+
     let mut counts = vec![0; bounds.len()];
     for bucket in all.iter_recorded() {
         let value = all.lowest_equivalent(bucket.value_iterated_to());
         let at = bounds.partition_point(|bound| *bound < value).min(BUCKETS);
         counts[at] += bucket.count_at_value();
     }
+
     let most = counts.iter().copied().max().unwrap_or(0).max(1);
     out.push_str("\nResponse time histogram:\n");
     for (bound, count) in bounds.iter().zip(counts) {
@@ -94,7 +97,9 @@ fn seconds(report: &Report, out: &mut String) {
     out.push_str("UNIX-SECOND,MIN-LATENCY-MS,AVG-LATENCY-MS,MAX-LATENCY-MS,AVG-THROUGHPUT\n");
     let form = |nanos: u64| format_duration(Duration::from_nanos(nanos));
     for (second, part) in (report.began..).zip(&report.seconds) {
-        let (min, mean, max) = (form(part.min), form(part.mean as u64), form(part.max));
+        let min = form(part.min);
+        let mean = form(part.mean as u64);
+        let max = form(part.max);
         let _ = writeln!(out, "{second},{min},{mean},{max},{}", part.requests);
     }
     out.push('\n');
@@ -120,6 +125,7 @@ fn perfdash(part: &Part) -> Value {
             json!(millis)
         }
     };
+
     let item = json!({
         "data": {"Perc50": millis(50.0), "Perc90": millis(90.0), "Perc99": millis(99.0)},
         "labels": {"Operation": part.name.to_uppercase()},
@@ -135,6 +141,7 @@ pub(crate) fn save_for_perfdash(part: &Part) -> Result<String, Failure> {
     let dir = dir.unwrap_or_else(|| "_artifacts".into());
     let now = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ");
     let path = Path::new(&dir).join(format!("EtcdAPI_benchmark_{}_{now}.json", part.name));
+
     let refused = |error| Reason::open(path.display(), &error);
     fs::create_dir_all(&dir).map_err(refused)?;
     fs::write(&path, page).map_err(refused)?;

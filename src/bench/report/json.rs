@@ -25,6 +25,7 @@ pub(crate) fn line(part: &Part, members: &[Member]) -> Value {
         }
         set("max", all.max() as f64);
     }
+
     let mut line = json!({
         "name": part.name,
         "began": report.began,
@@ -35,6 +36,7 @@ pub(crate) fn line(part: &Part, members: &[Member]) -> Value {
         "latency_ms": latency,
         "each_second": report.seconds.iter().map(second).collect::<Vec<_>>(),
     });
+
     let members: Vec<Value> = members.iter().filter_map(member).collect();
     if !members.is_empty() {
         line["members"] = members.into();

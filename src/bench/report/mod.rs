@@ -94,14 +94,14 @@ impl Outcome {
             }
         }
 
-        let is_read = global.voice == Voice::Own && Terminal::output().is_some();
+        let is_for_person = global.voice == Voice::Own && Terminal::output().is_some();
         if global.write_out == Form::Json {
             let lines = self
                 .parts
                 .iter()
                 .map(|part| json::line(part, &self.members));
             lines.for_each(kv_cmdline::say);
-        } else if self.is_ours || is_read || global.write_out == Form::Table {
+        } else if self.is_ours || is_for_person || global.write_out == Form::Table {
             kv_cmdline::show(&format!("{}{}", terminal::text(self), self.remarks));
         } else {
             for part in &self.parts {

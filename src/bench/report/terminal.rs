@@ -21,6 +21,7 @@ pub(crate) fn text(outcome: &Outcome) -> String {
         .iter()
         .filter(|part| part.report.requests() > 0);
     let measured: Vec<&Part> = measured.collect();
+
     let mut out = String::new();
     if !measured.is_empty() {
         out.push('\n');
@@ -40,14 +41,17 @@ pub(crate) fn text(outcome: &Outcome) -> String {
         };
         let _ = writeln!(out, "{}", grid.draw(terminal));
     }
+
     if let [only] = measured[..] {
         out.push('\n');
         for (bound, share) in doubling(&only.report.latencies) {
             let bar = "∎".repeat((share * BAR as f64).ceil() as usize);
-            let (bound, share) = (millis(bound), share * 100.0);
+            let bound = millis(bound);
+            let share = share * 100.0;
             let _ = writeln!(out, "  up to {bound:>11}  {share:>6.2} %  {bar}");
         }
     }
+
     let members: Vec<Vec<String>> = outcome.members.iter().filter_map(cost).collect();
     if !members.is_empty() {
         let grid = Grid {
@@ -56,6 +60,7 @@ pub(crate) fn text(outcome: &Outcome) -> String {
         };
         let _ = writeln!(out, "\n{}", grid.draw(terminal));
     }
+
     for part in &outcome.parts {
         for (message, count) in &part.report.errors {
             let _ = writeln!(out, "\n  {}: {count} failed: {message}", part.name);
@@ -69,6 +74,7 @@ fn figures(part: &Part) -> Vec<String> {
     let percentiles = [50.0, 90.0, 99.0, 99.9, 99.99];
     let percentiles =
         percentiles.map(|percent| report.percentile(percent).map_or(String::new(), millis));
+
     let mut row = vec![part.name.clone(), format!("{:.0}", report.rate())];
     row.extend(percentiles);
     row.push(millis(report.latencies.max()));
@@ -107,13 +113,16 @@ pub(crate) fn second(second: u64, kinds: &[(&str, (Second, u64))]) -> String {
     for (name, (last, _)) in kinds {
         let _ = write!(out, "  {name} {}/s", last.requests);
         if last.requests > 0 {
-            let (p50, p99, max) = (millis(last.p50), millis(last.p99), millis(last.max));
+            let p50 = millis(last.p50);
+            let p99 = millis(last.p99);
+            let max = millis(last.max);
             let _ = match kinds.len() {
                 1 => write!(out, "  p50 {p50}, p99 {p99}, max {max}"),
                 _ => write!(out, " p99 {p99}"),
             };
         }
     }
+
     let all: u64 = kinds.iter().map(|(_, (_, count))| count).sum();
     let _ = write!(out, "  {all} done");
     out
