@@ -96,6 +96,7 @@ pub(crate) async fn answer(
         Ok(request) => decide(request).await,
         Err(error) => Err(format!("invalid request: {error}")),
     };
+
     let mut text = serde_json::to_vec(&answer)?;
     text.push(b'\n');
     stream.write_all(&text).await
@@ -109,10 +110,12 @@ pub(crate) async fn ask(path: &Path, request: &Request) -> Answer {
         let mut line = serde_json::to_string(request)?;
         line.push('\n');
         stream.write_all(line.as_bytes()).await?;
+
         line.clear();
         stream.read_line(&mut line).await?;
         serde_json::from_str::<Answer>(&line).map_err(io::Error::from)
     };
+
     let asked = tokio::time::timeout(REQUEST_TIMEOUT, asked).await;
     let Ok(answer) = asked else {
         let dir = path.display();
@@ -120,6 +123,7 @@ pub(crate) async fn ask(path: &Path, request: &Request) -> Answer {
             "the `kv local up` process of {dir} does not respond; if you suspended it with Ctrl-Z, run `fg`"
         ));
     };
+
     answer.unwrap_or_else(|error| match error.kind() {
         // `UnexpectedEof` means that `up` exited during the request.
         io::ErrorKind::NotFound

@@ -43,6 +43,7 @@ impl Member {
                 peer_port: client_port.checked_add(1)?,
             })
         };
+
         let members: Option<Vec<Member>> = (0..count).map(member).collect();
         members.ok_or_else(|| {
             format!(
@@ -97,6 +98,7 @@ impl ClusterDir {
         let mut builder = DirBuilder::new();
         let made = builder.recursive(true).mode(0o700).create(path);
         let dir = made.and_then(|()| File::open(path)).map_err(named)?;
+
         if dir.try_lock().is_err() {
             return Err(format!(
                 "the cluster in {} is already running; see `kv local status`",
@@ -124,6 +126,7 @@ impl ClusterDir {
             check_ports(&known)?;
             return Ok(known);
         }
+
         let members = Member::plan(
             options.members.unwrap_or(DEFAULT_MEMBERS),
             options.base_port,
@@ -149,6 +152,7 @@ impl ClusterDir {
                 "it has data of another cluster; use another --dir",
             ));
         }
+
         // Replace the file atomically.
         let draft = self.path.join("cluster.json.new");
         fs::write(&draft, serde_json::to_vec(new)?)?;

@@ -104,6 +104,7 @@ impl Names {
         if let Some(name) = names.iter_mut().find(|name| *name == "leader") {
             *name = leader(dir).await?;
         }
+
         for name in &names {
             control::ask(dir, &Request(Some((action, name.clone())))).await?;
         }
@@ -142,7 +143,8 @@ async fn outcome(dir: &Path, name: &str, action: Action) -> Result<String, Strin
     loop {
         let states = control::ask(dir, &Request(None)).await?;
         let running = states.iter().filter(|s| s.pid.is_some()).count();
-        let (all, needed) = (states.len(), states.len() / 2 + 1);
+        let all = states.len();
+        let needed = all / 2 + 1;
         let Some(MemberState { state, pid, .. }) =
             states.into_iter().find(|s| s.member.name == name)
         else {
@@ -150,6 +152,7 @@ async fn outcome(dir: &Path, name: &str, action: Action) -> Result<String, Strin
                 "unknown member {name}; `kv local status` lists the members"
             ));
         };
+
         match (action, state) {
             (Action::Start, State::Starting) if running < needed => {
                 return Ok(format!(
@@ -167,6 +170,7 @@ async fn outcome(dir: &Path, name: &str, action: Action) -> Result<String, Strin
             (Action::Stop | Action::Kill, _) if pid.is_none() => return Ok(state.name().into()),
             (Action::Stop | Action::Kill, _) => {}
         }
+
         if Instant::now() > deadline {
             return Err(format!("{name} is still {}", state.name()));
         }

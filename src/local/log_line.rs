@@ -18,6 +18,7 @@ impl LogLine {
         let Ok(mut fields) = serde_json::from_str::<Map<String, Value>>(raw) else {
             return LogLine::Message(Level::Error, raw.to_string());
         };
+
         let mut take = |name: &str| match fields.remove(name) {
             Some(Value::String(text)) => text,
             _ => String::new(),
@@ -27,6 +28,7 @@ impl LogLine {
         for frame in ["ts", "caller", "logger"] {
             take(frame);
         }
+
         if text == "became leader at term" {
             let term = fields.get("term").and_then(Value::as_u64);
             return LogLine::BecameLeader(term.unwrap_or_default());

@@ -77,10 +77,12 @@ pub(crate) fn check(program: &Path, flags: &[OsString]) -> Result<(), String> {
             ));
         }
     }
+
     // Let the server check the flags: with `--version`, it parses all of them but does not start.
     let mut command = Command::new(program);
     let output = command.args(["server", "--version"]).args(flags).output();
     let output = output.map_err(|error| format!("{}: {error}", program.display()))?;
+
     // Keep all lines, because the server prints its advice below the error.
     let printed = String::from_utf8_lossy(&output.stderr);
     let lines = Vec::from_iter(printed.lines().filter_map(LogLine::complaint));
@@ -106,6 +108,7 @@ pub(crate) fn spawn(
         let variable = name.replace('-', "_").to_uppercase();
         command.env_remove(format!("ETCD_{variable}"));
     }
+
     let child = command
         .args(flags)
         // Remove this variable: with a configuration file, the server would ignore its flags.

@@ -38,6 +38,7 @@ impl Screen {
                 let _ = out.flush().await;
             }
         });
+
         let terminal = Terminal::output();
         Screen {
             lines,
@@ -56,6 +57,7 @@ impl Screen {
         } else {
             format!("{name} |")
         };
+
         let text = match Terminal::output() {
             Some(terminal) => terminal::fit(text, terminal.width.saturating_sub(margin.len())),
             None => text.to_string(),

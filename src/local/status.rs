@@ -85,6 +85,7 @@ impl Report {
             Some(Err(_)) => shown_role(&member).await,
             None => None,
         };
+
         let status = status.as_ref().and_then(|status| status.as_ref().ok());
         Report {
             client_url: member.client_url(),

@@ -116,11 +116,13 @@ impl Up {
         let home = ClusterDir::lock(dir)?;
         let (events, mut inbox) = mpsc::channel(QUEUED_EVENTS);
         let mut cluster = self.prepare(home, events)?;
+
         let listening = cluster.listen().map_err(|error| error.to_string());
         let ended = match listening.and_then(|()| cluster.start_all()) {
             Ok(()) => cluster.run(&mut inbox).await,
             Err(reason) => Err(reason),
         };
+
         cluster.end(&mut inbox).await;
         control::close(&cluster.home);
         cluster.screen.close().await;
@@ -137,6 +139,7 @@ impl Up {
             fresh: self.fresh,
         })?;
         let had_data = home.has_data(&members);
+
         let process = |member: &Member| {
             Ok(Process {
                 state: State::Stopped,
@@ -147,10 +150,12 @@ impl Up {
             })
         };
         let processes: io::Result<Vec<Process>> = members.iter().map(process).collect();
+
         let mut flags = self.flags;
         if self.log_level == Level::Debug {
             flags.insert(0, "--log-level=debug".into());
         }
+
         Ok(Cluster {
             processes: processes.map_err(|error| error.to_string())?,
             program,
@@ -186,6 +191,7 @@ impl Cluster {
                 task::detach("control request", answer);
             }
         });
+
         let mut signals = Signals::new()?;
         let events = self.events.clone();
         self.listeners.spawn("signals", async move {
@@ -208,6 +214,7 @@ impl Cluster {
                 Event::Interrupted => break,
                 event => self.take(event),
             }
+
             let starting = |process: &Process| process.state == State::Starting;
             if self.phase != Phase::Starting || self.processes.iter().any(starting) {
                 continue;
@@ -215,6 +222,7 @@ impl Cluster {
             if self.running() == 0 {
                 return Err("no member could start; see the messages above".into());
             }
+
             self.phase = Phase::Ready;
             self.screen.show(&self.summary());
         }
@@ -232,6 +240,7 @@ impl Cluster {
                 for at in &group {
                     self.signal(*at, State::Stopping, Signal::TERM);
                 }
+
                 while group.iter().any(|at| self.processes[*at].child.is_some()) {
                     match inbox.recv().await {
                         // A second Ctrl-C kills the members at once.
@@ -242,6 +251,7 @@ impl Cluster {
             }
         };
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, in_order).await;
+
         for at in 0..self.members.len() {
             self.signal(at, State::Killed, Signal::KILL);
             self.reap(at);
@@ -311,6 +321,7 @@ impl Cluster {
         } else {
             ""
         };
+
         format!(
             "
 Ready: {} of {} members are running. Data directory: {}{kept}
@@ -335,6 +346,7 @@ Press Ctrl-C to stop the cluster.
         let Some(mut child) = process.child.take() else {
             return;
         };
+
         let ended = child.wait();
         let complaint = process.unshown.take();
         let mut text = match process.state {
@@ -354,9 +366,12 @@ Press Ctrl-C to stop the cluster.
                 }
             }
         };
-        let (running, all) = (self.running(), self.members.len());
+
+        let running = self.running();
+        let all = self.members.len();
         let needed = all / 2 + 1;
-        if all > 1 && running < needed && self.phase != Phase::Stopping {
+        let lacks_quorum = all > 1 && running < needed;
+        if lacks_quorum && self.phase != Phase::Stopping {
             text += &format!("; {running} of {all} members are running, a quorum needs {needed}");
         }
         self.print_for(at, &text);
@@ -374,6 +389,7 @@ Press Ctrl-C to stop the cluster.
                 Action::Kill => self.signal(at, State::Killed, Signal::KILL),
             }
         }
+
         let standing = |(member, process): (&Member, &Process)| MemberState {
             member: member.clone(),
             state: process.state,
@@ -400,9 +416,11 @@ Press Ctrl-C to stop the cluster.
         if self.phase == Phase::Stopping {
             return Err("the cluster is stopping".into());
         }
+
         let settings = process::settings(&self.home, &self.members, member);
         let (child, output) = process::spawn(&self.program, &settings, &self.flags)
             .map_err(|error| format!("{}: {error}", self.program.display()))?;
+
         let pid = child.id();
         process.state = State::Starting;
         process.unshown = None;
@@ -436,11 +454,13 @@ async fn follow(at: usize, output: OwnedFd, member: Member, events: mpsc::Sender
             let _ = events.send(Event::Printed(at, line)).await;
         }
     };
+
     let answers = async {
         status::first_answer(&member).await;
         let _ = events.send(Event::Answered(at)).await;
         std::future::pending::<()>().await;
     };
+
     tokio::select! {
         _ = printed => {}
         () = answers => {}
