@@ -87,6 +87,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Ok(cert) => cert,
         Err(code) => return code,
     };
+
     let advice = match cert.command {
         Command::Init { file } => init(&file),
         Command::Client(client) => client.issue(),
@@ -103,6 +104,7 @@ fn init(file: &str) -> Result<String, Reason> {
             "{file} already exists; choose another name, or replace the key with `kv cert rotate`"
         ));
     }
+
     write(path, SECRET, &ClusterKey::generate()?.to_text())?;
     Ok(format!(
         "Created {file}. Keep it secret, copy it to each machine, and start the members with --cluster-key-file."
@@ -123,6 +125,7 @@ fn rotate(step: Step, file: &str) -> Result<String, Reason> {
         Step::Finish => (key.finish(), "They then reject the old key."),
     };
     done?;
+
     write(Path::new(file), SECRET, &key.to_text())?;
     Ok(format!("Changed {file}. Copy it to all members. {next}"))
 }
@@ -135,6 +138,7 @@ impl Client {
                 "invalid name {name:?}: it names two files, so it cannot be empty, be \"ca\" or contain a slash"
             ));
         }
+
         let path = |file: &str| self.out.join(file).display().to_string();
         let [cert, key] = ["crt", "key"].map(|extension| path(&format!("{name}.{extension}")));
         let ca = path("ca.crt");
@@ -143,14 +147,15 @@ impl Client {
             (&cert, is_from_client_ca(&cert)),
             (&key, is_key_of(&key, &cert)),
         ];
-        if let Some((file, _)) = checks
+        let foreign = checks
             .iter()
-            .find(|(file, is_own)| !is_own && Path::new(file).exists())
-        {
+            .find(|(file, is_own)| !is_own && Path::new(file).exists());
+        if let Some((file, _)) = foreign {
             return Err(reason!(
                 "{file} is not from `kv cert client`, and would be overwritten; choose another name, or pass --out"
             ));
         }
+
         let files = ClusterKey::read(&self.cluster_key_file)?.issue_client(
             name,
             !self.no_user,
@@ -160,6 +165,7 @@ impl Client {
         write(Path::new(&ca), PUBLIC, &files.ca)?;
         write(Path::new(&key), SECRET, &files.key)?;
         write(Path::new(&cert), PUBLIC, &files.cert)?;
+
         Ok(format!(
             "Issued a certificate for {name}. Connect with --cacert={ca} --cert={cert} --key={key}"
         ))
@@ -183,10 +189,12 @@ fn replace(path: &Path, mode: u32, text: &str) -> io::Result<()> {
     let mut options = OpenOptions::new();
     let options = options.write(true).create_new(true).mode(mode);
     let mut file = options.open(&temporary)?;
+
     if let Ok(old) = fs::metadata(&path) {
         fchown(&file, Some(old.uid()), Some(old.gid()))?;
         file.set_permissions(old.permissions())?;
     }
+
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
     fs::rename(&temporary, &path)?;
