@@ -49,7 +49,10 @@ static MESSAGES: LazyLock<Messages> = LazyLock::new(|| {
 impl Field {
     fn parse(word: &'static str) -> Option<Field> {
         let mut parts = word.split(':');
-        let (number, name, kind) = (parts.next()?, parts.next()?, parts.next()?);
+        let number = parts.next()?;
+        let name = parts.next()?;
+        let kind = parts.next()?;
+
         let marks = [
             ("[]", Shape::List),
             ("{}", Shape::Map),
@@ -59,6 +62,7 @@ impl Field {
             .into_iter()
             .find_map(|(mark, shape)| Some((kind.strip_prefix(mark)?, shape)));
         let (kind, shape) = marked.unwrap_or((kind, Shape::One));
+
         Some(Field {
             number: number.parse().ok()?,
             name,
@@ -74,11 +78,14 @@ pub(crate) fn decode(value: &[u8]) -> Option<Value> {
     let envelope = value.strip_prefix(MAGIC)?;
     let about = message("runtime.TypeMeta", bytes_field(envelope, 1)?, 0)?;
     let raw = bytes_field(envelope, 2).filter(|raw| !raw.is_empty())?;
-    let (version, kind) = (about["apiVersion"].as_str()?, about["kind"].as_str()?);
+
+    let version = about["apiVersion"].as_str()?;
+    let kind = about["kind"].as_str()?;
     let name = format!("{}.{kind}", package(version));
     let known = MESSAGES.get_key_value(&name[..]);
     // Every object starts with its metadata, so that part can be decoded for unknown kinds too.
     let name = known.map_or("other.Object", |(name, _)| *name);
+
     let mut object = json!({ "apiVersion": version, "kind": kind });
     merge(object.as_object_mut()?, message(name, raw, 0)?);
     Some(object)
@@ -110,6 +117,7 @@ fn message(name: &str, mut encoded: &[u8], depth: usize) -> Option<Value> {
     if matches!(name, "meta.v1.FieldsV1" | "runtime.RawExtension") {
         return bytes_field(encoded, 1).map(embedded_json);
     }
+
     let known = MESSAGES.get(name)?;
     let mut fields = Map::new();
     while !encoded.is_empty() {
@@ -117,6 +125,7 @@ fn message(name: &str, mut encoded: &[u8], depth: usize) -> Option<Value> {
         let Some(field) = known.iter().find(|field| field.number == number) else {
             continue;
         };
+
         if field.shape == Shape::Map {
             let Raw::Bytes(entry) = raw else { return None };
             let (key, content) = entry_of(field.kind, entry, depth)?;
@@ -124,6 +133,7 @@ fn message(name: &str, mut encoded: &[u8], depth: usize) -> Option<Value> {
             pairs.as_object_mut()?.insert(key, content);
             continue;
         }
+
         let value = value(field.kind, raw, depth)?;
         match field.shape {
             Shape::List => {
@@ -166,7 +176,8 @@ fn value(kind: &str, raw: Raw<'_>, depth: usize) -> Option<Value> {
 }
 
 fn entry_of(kind: &str, mut encoded: &[u8], depth: usize) -> Option<(String, Value)> {
-    let (mut key, mut content) = (String::new(), json!(""));
+    let mut key = String::new();
+    let mut content = json!("");
     while !encoded.is_empty() {
         match wire::take(&mut encoded)? {
             (1, Raw::Bytes(bytes)) => key = String::from_utf8_lossy(bytes).into_owned(),

@@ -44,6 +44,7 @@ fn open_frame(value: &[u8]) -> Option<Box<dyn Read + '_>> {
     if crc32c::crc32c_append(head, body).to_le_bytes() != *checksum {
         return None;
     }
+
     match algorithm {
         0 => Some(Box::new(body)),
         // The inflated length precedes the Deflate stream.
