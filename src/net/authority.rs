@@ -88,13 +88,15 @@ impl Corrector {
             let passed = self.passing.min(self.input.len());
             self.output.unsplit(self.input.split_to(passed));
             self.passing -= passed;
+
             match head(&self.input) {
                 Some(head) if head.kind != HEADERS => self.passing = HEAD_BYTES + head.length,
                 Some(head) => match self.take_block(&head) {
                     Some(false) => return Ok(()),
                     Some(true) => self.is_needed = Some(true),
                     None if self.is_needed.is_none() => {
-                        (self.is_needed, self.passing) = (Some(false), usize::MAX)
+                        self.is_needed = Some(false);
+                        self.passing = usize::MAX;
                     }
                     None => {
                         return Err(io::Error::new(
@@ -111,19 +113,22 @@ impl Corrector {
     /// Moves the header block that begins with the frame `first` to the output. Returns false if it is incomplete.
     /// Returns `None` if it is malformed, or if it is the first one and needs no correction.
     fn take_block(&mut self, first: &Head) -> Option<bool> {
-        let (mut block, mut end, mut flags) = (Vec::new(), 0, 0);
+        let mut block = Vec::new();
+        let mut end = 0;
+        let mut flags = 0;
         while flags & END_HEADERS == 0 {
             let Some(head) = head(&self.input[end..]) else {
                 return Some(false);
             };
-            let (start, kind) = (
-                end + HEAD_BYTES,
-                if end == 0 { HEADERS } else { CONTINUATION },
-            );
-            (end, flags) = (start + head.length, head.flags);
-            if end > BLOCK_BYTES || (head.kind, head.stream) != (kind, first.stream) {
+            let start = end + HEAD_BYTES;
+            let kind = if end == 0 { HEADERS } else { CONTINUATION };
+            end = start + head.length;
+            flags = head.flags;
+            let is_expected = head.kind == kind && head.stream == first.stream;
+            if end > BLOCK_BYTES || !is_expected {
                 return None;
             }
+
             let Some(mut part) = self.input.get(start..end) else {
                 return Some(false);
             };
@@ -138,9 +143,13 @@ impl Corrector {
             }
             block.extend_from_slice(part);
         }
+
         let block = self.correct(&block)?;
         self.input.advance(end);
-        let (mut rest, mut kind, mut flags) = (&block[..], HEADERS, first.flags & END_STREAM);
+
+        let mut rest = &block[..];
+        let mut kind = HEADERS;
+        let mut flags = first.flags & END_STREAM;
         while kind == HEADERS || !rest.is_empty() {
             let part = rest.split_off(..rest.len().min(FRAME_BYTES))?;
             self.output.put_uint(part.len() as u64, 3);
@@ -148,17 +157,20 @@ impl Corrector {
                 .put_slice(&[kind, flags | if rest.is_empty() { END_HEADERS } else { 0 }]);
             self.output.put_u32(first.stream);
             self.output.put_slice(part);
-            (kind, flags) = (CONTINUATION, 0);
+            kind = CONTINUATION;
+            flags = 0;
         }
         Some(true)
     }
 
     /// Returns a header block with a valid authority. For `None`, see [`Corrector::take_block`].
     fn correct(&mut self, block: &[u8]) -> Option<Vec<u8>> {
-        let (mut out, mut is_needed) = (Vec::new(), self.is_needed.is_some());
+        let mut out = Vec::new();
+        let mut is_needed = self.is_needed.is_some();
         let decoded = self.decoder.decode_with_cb(block, |name, mut value| {
             if *name == *b":authority" && Authority::try_from(&*value).is_err() {
-                (value, is_needed) = (REPLACEMENT.into(), true);
+                value = REPLACEMENT.into();
+                is_needed = true;
             }
             if out.len() <= BLOCK_BYTES {
                 self.encoder
@@ -166,6 +178,7 @@ impl Corrector {
                     .expect("memory can be written");
             }
         });
+
         (decoded.is_ok() && is_needed && out.len() <= BLOCK_BYTES).then_some(out)
     }
 }

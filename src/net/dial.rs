@@ -80,13 +80,14 @@ impl Dialer {
                     .into(),
             );
         }
-        let given = !options.is_empty() || !options.trusted_ca.is_empty();
-        let asks = given || options.skip_verify;
+
+        let has_files = !options.is_empty() || !options.trusted_ca.is_empty();
+        let implies_tls = has_files || options.skip_verify;
         let dialer = Dialer::new(options);
-        if given {
+        if has_files {
             dialer.check()?;
         }
-        Ok((dialer, asks))
+        Ok((dialer, implies_tls))
     }
 
     pub fn tls_options(&self) -> &Options {
@@ -107,8 +108,10 @@ impl Dialer {
     /// a client certificate and this dialer has none.
     pub async fn inspect(&self, to: &Target) -> io::Result<Summary> {
         let stream = Stream::connect(&to.address, self.from).await?;
-        let (unverified, host) = (Arc::new(self.tls.unverified()), to.address.host());
+        let unverified = Arc::new(self.tls.unverified());
+        let host = to.address.host();
         let stream = unverified.connect(stream, &host, false).await?;
+
         let chain = stream.get_ref().1.peer_certificates();
         let chain = chain.ok_or_else(|| io::Error::other("no certificate"))?;
         Summary::of(chain).map_err(io::Error::other)
@@ -125,6 +128,7 @@ impl Dialer {
             if let Some(timeout) = self.ack_timeout {
                 stream.set_ack_timeout(timeout)?;
             }
+
             if to.is_secure {
                 let stream = self.tls.connect(stream, &to.address.host(), http2).await?;
                 Ok(Stream::Tls(stream))

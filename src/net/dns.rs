@@ -48,8 +48,8 @@ pub struct SrvRecord {
 /// Resolves a host name. Like etcd, prefers the first IPv4 address. Blocks.
 pub fn resolve(host: &str) -> Option<String> {
     let addresses: Vec<_> = (host, 0).to_socket_addrs().ok()?.collect();
-    let old = addresses.iter().find(|address| address.is_ipv4());
-    let address = old.or(addresses.first())?;
+    let ipv4 = addresses.iter().find(|address| address.is_ipv4());
+    let address = ipv4.or(addresses.first())?;
     Some(address.ip().to_string())
 }
 
@@ -67,6 +67,7 @@ pub(crate) async fn reverse_lookup(address: IpAddr) -> io::Result<Vec<String>> {
     if !known.is_empty() {
         return Ok(known);
     }
+
     let answer = query_servers(&servers, &reverse(address), PTR).await?;
     let names = read(&answer).into_iter().flatten();
     let names = names.filter(|record| record.kind == PTR);
@@ -94,6 +95,7 @@ async fn srv_records_from(servers: &[SocketAddr], service: &str) -> io::Result<V
     let records: Vec<SrvRecord> = records
         .filter_map(|record| srv_record(&answer, record.at))
         .collect();
+
     if records.is_empty() {
         Err(io::Error::new(io::ErrorKind::NotFound, "no such host"))
     } else {
@@ -110,6 +112,7 @@ fn in_order(records: &mut [SrvRecord], chance: &mut dyn FnMut(u32) -> u32) {
             .iter()
             .take_while(|record| record.priority == priority);
         let sum: u32 = equals.clone().map(|record| u32::from(record.weight)).sum();
+
         let mut left = chance(sum);
         let chosen = equals.clone().position(|record| {
             let weight = u32::from(record.weight);
@@ -128,6 +131,7 @@ fn servers() -> Vec<SocketAddr> {
             .filter_map(|address| address.trim().parse().ok());
         return given.take(MAX_SERVERS).collect();
     }
+
     let settings = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let found = servers_in(&settings).take(MAX_SERVERS);
     found.map(|server| SocketAddr::new(server, PORT)).collect()
@@ -137,6 +141,7 @@ async fn query_servers(servers: &[SocketAddr], name: &str, kind: u16) -> io::Res
     let question = question(fastrand::u16(..), name, kind);
     let bad = || io::Error::new(io::ErrorKind::InvalidInput, "invalid host name");
     let question = question.ok_or_else(bad)?;
+
     let mut failed = io::Error::new(io::ErrorKind::NotFound, "no name server is known");
     for server in servers {
         let asked = tokio::time::timeout(QUERY_TIMEOUT, query(*server, &question)).await;
@@ -173,17 +178,21 @@ async fn query(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let socket = UdpSocket::bind(SocketAddr::new(own, 0)).await?;
     socket.connect(server).await?;
     socket.send(question).await?;
+
     let mut answer = vec![0; MAX_RESPONSE_BYTES];
     loop {
         let length = socket.recv(&mut answer).await?;
-        if answer[..length].starts_with(&question[..2]) {
+        let has_same_id = answer[..length].starts_with(&question[..2]);
+        if has_same_id {
             answer.truncate(length);
             break;
         }
     }
+
     if number(&answer, 2).is_some_and(|flags| flags & TRUNCATED != 0) {
         answer = query_over_tcp(server, question).await?;
     }
+
     let invalid = || io::Error::new(io::ErrorKind::InvalidData, "invalid DNS response");
     match number(&answer, 2).ok_or_else(invalid)? & RESPONSE_CODE {
         NO_ERROR | NO_SUCH_NAME if read(&answer).is_some() => Ok(answer),
@@ -198,6 +207,7 @@ async fn query_over_tcp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u
     let mut stream = TcpStream::connect(server).await?;
     let length = (question.len() as u16).to_be_bytes();
     stream.write_all(&[&length, question].concat()).await?;
+
     let mut answer = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut answer).await?;
     Ok(answer)
@@ -223,6 +233,7 @@ fn question(id: u16, name: &str, kind: u16) -> Option<Vec<u8>> {
     let mut bytes = id.to_be_bytes().to_vec();
     // Header: a standard query with recursion desired, one question, and one additional record.
     bytes.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 1]);
+
     for part in name.trim_end_matches('.').split('.') {
         let length = u8::try_from(part.len()).ok();
         bytes.push(length.filter(|length| (1..64).contains(length))?);
@@ -231,6 +242,7 @@ fn question(id: u16, name: &str, kind: u16) -> Option<Vec<u8>> {
     bytes.push(0);
     bytes.extend(kind.to_be_bytes());
     bytes.extend(CLASS_IN.to_be_bytes());
+
     // The additional record is EDNS (OPT, with the root name). It announces the maximum response size.
     bytes.push(0);
     bytes.extend(OPT.to_be_bytes());
@@ -251,15 +263,18 @@ fn number(bytes: &[u8], at: usize) -> Option<u16> {
 
 /// The answer records of a response; `None` if it is malformed.
 fn read(bytes: &[u8]) -> Option<Vec<Record>> {
-    let (questions, answers) = (number(bytes, 4)?, number(bytes, 6)?);
+    let questions = number(bytes, 4)?;
+    let answers = number(bytes, 6)?;
     let mut at = HEADER_BYTES;
     for _ in 0..questions {
         at = name(bytes, at)?.1 + 4;
     }
+
     let mut records = Vec::new();
     for _ in 0..answers {
         at = name(bytes, at)?.1;
-        let (kind, length) = (number(bytes, at)?, number(bytes, at + 8)?);
+        let kind = number(bytes, at)?;
+        let length = number(bytes, at + 8)?;
         at += 10;
         bytes.get(at..at + usize::from(length))?;
         records.push(Record { kind, at });
@@ -279,7 +294,8 @@ fn srv_record(bytes: &[u8], at: usize) -> Option<SrvRecord> {
 
 /// Decodes a DNS name, following compression pointers. Returns the name, and the offset of the first byte after it.
 fn name(bytes: &[u8], mut at: usize) -> Option<(String, usize)> {
-    let (mut text, mut end) = (String::new(), None);
+    let mut text = String::new();
+    let mut end = None;
     for _ in 0..MAX_NAME_BYTES {
         let length = usize::from(*bytes.get(at)?);
         match length {

@@ -50,6 +50,7 @@ async fn resolve_with(
             .get_or_insert_with(|| start(host.to_string(), look_up));
         (entry.known.clone(), lookup.clone())
     };
+
     let found = tokio::select! {
         biased;
         found = lookup.wait_for(Option::is_some) => found.ok().and_then(|addresses| addresses.clone()),
@@ -72,7 +73,8 @@ fn start(
             if let Some(entry) = HOSTS.lock().get_mut(&host) {
                 // Keep the addresses after a slow failure: most likely, no name server responds.
                 let known = entry.known.take().filter(|_| start.elapsed() > SLOW_LOOKUP);
-                (entry.known, entry.lookup) = (found.clone().ok().or(known), None);
+                entry.known = found.clone().ok().or(known);
+                entry.lookup = None;
             }
             result.send_replace(Some(found));
         }),

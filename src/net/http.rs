@@ -116,6 +116,7 @@ impl Settings {
             u32::MAX => STREAMS,
             limit => limit,
         };
+
         let mut builder = http2::Builder::new(calls);
         builder
             .timer(TokioTimer::new())
@@ -125,6 +126,7 @@ impl Settings {
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_frame_size(FRAME_BYTES)
             .max_pending_accept_reset_streams(PENDING_RESETS);
+
         if !self.keepalive_interval.is_zero() && !self.keepalive_timeout.is_zero() {
             builder
                 .keep_alive_interval(self.keepalive_interval)
@@ -161,6 +163,7 @@ pub async fn serve_stream(
         is_plain: true,
         stop,
     };
+
     if let Err(error) = connection.speak(stream, http2).await {
         tracing::debug!(error = %error, "client connection failed");
     }
@@ -206,6 +209,7 @@ impl Connection {
         let Some(tls) = self.tls.take() else {
             return Ok(());
         };
+
         let ip = stream.remote();
         let accepted = tokio::select! {
             accepted = tls.accept(stream, ip, &self.remote, deadline) => accepted,
@@ -214,6 +218,7 @@ impl Connection {
         let Some(accepted) = accepted else {
             return Ok(());
         };
+
         self.remote = self.remote.secure(accepted.common_name);
         let mut stream = Stream::Tls(accepted.stream);
         let spoken = match accepted.http2 {
@@ -230,6 +235,7 @@ impl Connection {
             Protocol::Http2 if self.settings.http2 => true,
             _ => return Ok(()),
         };
+
         let remote = self.remote.clone();
         tokio::select! {
             biased;
@@ -254,9 +260,11 @@ impl Connection {
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let (service, remote) = (self.service, self.remote.clone());
+        let service = self.service;
+        let remote = self.remote.clone();
         let respond = move |request| service.clone().respond(request, remote.clone());
         let stopped = self.stop.cancelled();
+
         if http2 {
             let handler = service_fn(move |request| {
                 respond(request).map_ok(|response| response.map(InPieces::from))
@@ -267,6 +275,7 @@ impl Connection {
                 .http2(Calls(self.remote))
                 .serve_connection(TokioIo::new(io), handler);
             let mut connection = Box::pin(connection);
+
             tokio::select! {
                 ended = sender.run(connection.as_mut()) => return Ok(ended??),
                 () = stopped => connection.as_mut().graceful_shutdown(),
@@ -279,6 +288,7 @@ impl Connection {
                 .http1()
                 .serve_connection(TokioIo::new(io), service_fn(respond));
             let mut connection = Box::pin(connection.with_upgrades());
+
             tokio::select! {
                 ended = connection.as_mut() => return Ok(ended?),
                 () = stopped => connection.as_mut().graceful_shutdown(),
@@ -300,6 +310,7 @@ async fn refuse(mut stream: Stream, reason: &str) -> io::Result<()> {
     let response = format!("HTTP/1.0 400 Bad Request\r\n\r\n{reason}\n");
     stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await?;
+
     // Closing the socket with unread data would reset the connection, and the client could lose the response.
     let mut request = [0; 4096];
     tokio::time::timeout(PREFACE_TIMEOUT, async {
@@ -347,6 +358,7 @@ async fn detect_protocol(stream: &mut Stream) -> io::Result<Protocol> {
         if waited >= PREFACE_TIMEOUT {
             return Ok(Protocol::Nothing);
         }
+
         // Sleep and peek again until the rest of the HTTP/2 preface has arrived. Waiting for the socket to become
         // readable would spin, because the peeked bytes keep it readable.
         tokio::time::sleep(pause).await;

@@ -60,11 +60,13 @@ impl Bound {
             let text = format!("listen {network} {address}: bind: {}", os_text(&error));
             io::Error::new(error.kind(), text)
         };
+
         let socket = if url.is_unix() {
             bind_unix(url.socket_file(), reuse_port).map_err(describe)?
         } else {
             Listener::Tcp(bind_tcp(url, reuse_port).map_err(describe)?)
         };
+
         Ok(Bound {
             socket,
             address,
@@ -136,6 +138,7 @@ fn bind_tcp(url: &Url, reuse_port: bool) -> io::Result<std::net::TcpListener> {
     let address = *addresses
         .first()
         .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no such host"))?;
+
     if address.ip().is_unspecified() {
         // As in Go, a wildcard address listens on both IPv4 and IPv6. Falls back if the machine has no IPv6.
         let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
@@ -152,6 +155,7 @@ fn bind_address(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::T
         Type::STREAM,
         Some(Protocol::TCP),
     )?;
+
     // Go sets `SO_REUSEADDR` for every listener, so that old connections do not block a restart.
     // `--socket-reuse-address` therefore changes nothing.
     socket.set_reuse_address(true)?;
@@ -161,6 +165,7 @@ fn bind_address(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::T
     if address.is_ipv6() {
         socket.set_only_v6(!address.ip().is_unspecified())?;
     }
+
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     socket.set_nonblocking(true)?;
@@ -173,6 +178,7 @@ fn bind_unix(path: PathBuf, reuse_port: bool) -> io::Result<Listener> {
     if !reuse_port && is_served(&path) {
         return Err(Errno::ADDRINUSE.into());
     }
+
     let _ = fs::remove_file(&path);
     let listener = std::os::unix::net::UnixListener::bind(&path)?;
     listener.set_nonblocking(true)?;
@@ -210,10 +216,8 @@ pub(super) async fn serve_with<F: Future<Output = ()> + Send + 'static>(
     run: impl FnOnce(Connection, Accepted) -> F + Clone + Send + 'static,
 ) -> io::Result<()> {
     let connections = Tracker::default();
-    let (tls, is_plain) = (
-        settings.tls.clone().filter(|_| bound.is_secure),
-        bound.is_plain,
-    );
+    let tls = settings.tls.clone().filter(|_| bound.is_secure);
+    let is_plain = bound.is_plain;
     let start = |socket: Accepted, remote: Arc<Remote>| {
         let connection = Connection {
             service: service.clone(),
@@ -225,6 +229,7 @@ pub(super) async fn serve_with<F: Future<Output = ()> + Send + 'static>(
         };
         connections.spawn("connection", run.clone()(connection, socket));
     };
+
     // Report a failed listener at once. Waiting for its connections first would delay the report until `stop`.
     accept(bound.socket, settings.is_essential, &stop, start).await?;
     connections.finish().await;
@@ -239,6 +244,7 @@ pub(super) async fn run(connection: Connection, socket: Accepted) {
         Err(error) => Err(error.into()),
     };
     let Err(error) = served else { return };
+
     static WARNINGS: Seldom = Seldom::new();
     match protocol_error(&*error).filter(|_| WARNINGS.is_due()) {
         Some(error) => {
@@ -265,6 +271,7 @@ async fn accept(
 ) -> io::Result<()> {
     let limit = connection_limit();
     let acceptor = Acceptor::new(listener)?;
+
     loop {
         let stream = tokio::select! {
             stream = acceptor.accept() => stream,
@@ -279,6 +286,7 @@ async fn accept(
             }
             Err(error) => return Err(error),
         };
+
         let ip = address.map(|address| address.ip());
         if let Some(slot) = Slot::open(Source { ip, is_essential }, limit) {
             let address = address.map_or("@".into(), |address| address.to_string());

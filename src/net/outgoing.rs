@@ -81,6 +81,7 @@ impl<IO: AsyncWrite + Unpin> Sender<IO> {
             let polled = connection.as_mut().poll(cx);
             let mut gathered = self.0.lock();
             gathered.read = 0;
+
             match polled {
                 Poll::Ready(ended) => {
                     // The connection has ended. If an error ended it, data may still be buffered: try once to send
@@ -160,6 +161,7 @@ impl<IO: AsyncRead + Unpin> Buffered<IO> {
         let Some(corrector) = &mut self.corrector else {
             return Pin::new(&mut self.io).poll_read(cx, buffer);
         };
+
         while corrector.output.is_empty() {
             let mut read = buffer.take(buffer.remaining());
             ready!(Pin::new(&mut self.io).poll_read(cx, &mut read))?;
@@ -168,6 +170,7 @@ impl<IO: AsyncRead + Unpin> Buffered<IO> {
             }
             corrector.push(read.filled())?;
         }
+
         let length = corrector.output.len().min(buffer.remaining());
         buffer.put_slice(&corrector.output.split_to(length));
         Poll::Ready(Ok(()))
@@ -180,11 +183,13 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Outgoing<IO> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (mut gathered, before) = (self.0.lock(), buffer.filled().len());
+        let mut gathered = self.0.lock();
+        let before = buffer.filled().len();
         if gathered.read >= READ_BYTES {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         ready!(gathered.poll_corrected(cx, buffer))?;
         gathered.read += buffer.filled().len() - before;
         Poll::Ready(Ok(()))

@@ -64,6 +64,7 @@ impl Packet {
                 written => self.sent += written,
             }
         }
+
         // Flush, because a TLS stream buffers writes.
         ready!(Pin::new(&mut *io).poll_flush(cx))?;
         self.sent = 0;

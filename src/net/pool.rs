@@ -66,7 +66,8 @@ impl Pool {
         async move {
             // The pool thread and the accepting thread share this slot. The first one to take the connection serves it.
             let slot = Arc::new(Mutex::new(Some((connection, socket))));
-            let (offered, (running, mut ended)) = (slot.clone(), oneshot::channel::<()>());
+            let offered = slot.clone();
+            let (running, mut ended) = oneshot::channel::<()>();
             task::detach_on("pooled connection", &thread, async move {
                 let taken = offered.lock().take();
                 if let Some((connection, socket)) = taken {
@@ -74,12 +75,14 @@ impl Pool {
                 }
                 drop(running);
             });
+
             if tokio::time::timeout(HAND_OVER_TIMEOUT, &mut ended)
                 .await
                 .is_ok()
             {
                 return;
             }
+
             // Leave a plain HTTP/2 connection to its blocked thread: it always carries gRPC calls, which the accepting
             // thread cannot serve anyway.
             let waiting = slot.lock().take_if(|(_, socket)| !socket.is_plain_http2());
@@ -133,8 +136,10 @@ impl Service for Fallback {
             let Ok(response) = self.service.clone().respond(request, remote).await;
             return response;
         }
+
         self.close.cancel();
-        let (service, client) = (self.service.clone(), remote.clone());
+        let service = self.service.clone();
+        let client = remote.clone();
         let call = async move {
             let Ok(response) = service.respond(request, remote.clone()).await;
             response.map(|body| {
@@ -168,6 +173,7 @@ fn pipe(mut body: Body, remote: Arc<Remote>) -> Body {
             capacity.send(frame);
         }
     });
+
     task::detach("response body", remote.in_turns(forward));
     Body::Stream(StreamBody::new(ReceiverStream::new(received)).boxed_unsync())
 }

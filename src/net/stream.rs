@@ -110,8 +110,10 @@ async fn connect_any(
     from: Option<IpAddr>,
 ) -> io::Result<TcpStream> {
     addresses.retain(|address| from.is_none_or(|from| address.is_ipv4() == from.is_ipv4()));
-    let (mut addresses, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
+    let mut addresses = addresses.into_iter();
+    let mut attempts = FuturesUnordered::new();
     let mut failed = io::Error::from(io::ErrorKind::AddrNotAvailable);
+
     loop {
         attempts.extend(addresses.next().map(|address| connect_to(address, from)));
         tokio::select! {
@@ -229,6 +231,7 @@ impl AsyncRead for PeekableUnix {
         if left.is_empty() {
             return Pin::new(&mut self.stream).poll_read(cx, buffer);
         }
+
         let take = left.len().min(buffer.remaining());
         buffer.put_slice(&left[..take]);
         self.taken += take;

@@ -71,6 +71,7 @@ impl Address {
             (None, Some((_, rest))) => rest,
             (None, None) => text,
         };
+
         match scheme {
             Some((scheme, _)) if scheme.is_unix() => (Some(scheme), Address::Unix(rest.into())),
             _ => {
@@ -114,6 +115,7 @@ impl Address {
             };
             return Some(format!("dial tcp: lookup {}: {why}", self.host()));
         }
+
         error.raw_os_error()?;
         let why = os_text(error);
         Some(match self {
@@ -169,6 +171,7 @@ impl Url {
                 .or_default()
                 .push(Url::parse(url)?);
         }
+
         for urls in members.values_mut() {
             urls.sort();
         }
@@ -180,6 +183,7 @@ impl Url {
         check_as_go_does(text)?;
         let (name, rest) = text.split_once(':').ok_or_else(unknown)?;
         let scheme = Scheme::of(name).ok_or_else(unknown)?;
+
         let authority = rest.strip_prefix("//").unwrap_or("");
         let authority = authority
             .split_once(['?', '#'])
@@ -192,6 +196,7 @@ impl Url {
             host: host.to_string(),
             path: path.to_string(),
         };
+
         if !scheme.is_unix() {
             if split_host_port(host).is_none() {
                 return Err(reason!(
@@ -280,30 +285,34 @@ fn check_as_go_does(text: &str) -> Result<(), Reason> {
     if text.chars().any(|c| c.is_ascii_control()) {
         return refuse("net/url: invalid control character in URL");
     }
+
     let Some((scheme, rest)) = text.split_once(':') else {
         return Ok(());
     };
     if scheme.is_empty() {
         return refuse("missing protocol scheme");
     }
-    let valid = scheme.starts_with(|c: char| c.is_ascii_alphabetic())
+
+    let is_valid_scheme = scheme.starts_with(|c: char| c.is_ascii_alphabetic())
         && scheme
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
-    if !valid && !scheme.contains('/') {
+    if !is_valid_scheme && !scheme.contains('/') {
         let text = describe("first path segment in URL cannot contain colon");
         return Err(Reason::new(LocalCause::UrlScheme, text));
     }
+
     let authority = rest.strip_prefix("//").unwrap_or("");
     let authority = authority.split(['/', '?', '#']).next().unwrap_or("");
     if authority.contains(' ') {
         return refuse("invalid character \" \" in host name");
     }
+
     let port = authority
         .rsplit_once(':')
         .filter(|(_, port)| !port.ends_with(']'))
         .map_or("", |(_, port)| port);
-    if !port.chars().all(|c| c.is_ascii_digit()) && valid {
+    if !port.chars().all(|c| c.is_ascii_digit()) && is_valid_scheme {
         return refuse(&format!(
             "invalid port {} after host",
             go::quote(format!(":{port}").as_bytes())

@@ -185,10 +185,12 @@ impl http_body::Body for InPieces {
                 other => return Poll::Ready(other),
             },
         };
+
         // The last piece has the charge for all.
         if rest.remaining() <= PIECE_BYTES {
             return Poll::Ready(Some(Ok(Frame::data(*rest))));
         }
+
         let piece = rest.copy_to_bytes(PIECE_BYTES);
         self.rest = Some(rest);
         Poll::Ready(Some(Ok(Frame::data(piece.into()))))

@@ -76,17 +76,17 @@ fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> {
         let value: Option<&HeaderValue> = request.headers().get(name);
         value.map(|value| String::from_utf8_lossy(value.as_bytes()))
     };
+
     let kind = text(header::CONTENT_TYPE).unwrap_or_default();
-    if !matches!(
-        kind.strip_prefix("application/grpc").map(str::as_bytes),
-        Some([] | [b'+' | b';', ..])
-    ) {
+    let suffix = kind.strip_prefix("application/grpc").map(str::as_bytes);
+    if !matches!(suffix, Some([] | [b'+' | b';', ..])) {
         let kind = kind.into_owned();
         return Err(refuse_with(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             &Detailed::WrongContentType { kind }.into(),
         ));
     }
+
     if request.method() != http::Method::POST {
         let method = request.method().to_string();
         return Err(refuse_with(
@@ -94,6 +94,7 @@ fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> {
             &Detailed::WrongHttpMethod { method }.into(),
         ));
     }
+
     let timeout = text(TIMEOUT).map(|value| timeout(&value));
     timeout.transpose().map_err(|reason| {
         let status = Detailed::MalformedTimeout { reason }.into();
@@ -109,6 +110,7 @@ pub fn timeout(value: &str) -> Result<Duration, String> {
         2..=9 => value.split_at_checked(value.len() - 1).unwrap_or_default(),
         _ => return invalid("string is too long"),
     };
+
     let nanos: u64 = match unit {
         "H" => 3600 * 1_000_000_000,
         "M" => 60 * 1_000_000_000,
@@ -118,6 +120,7 @@ pub fn timeout(value: &str) -> Result<Duration, String> {
         "n" => 1,
         _ => return invalid("unit is not recognized"),
     };
+
     if !digits.bytes().all(|b| b.is_ascii_digit()) {
         return Err(format!(
             "strconv.ParseUint: parsing {digits:?}: invalid syntax"

@@ -99,6 +99,7 @@ where
     if let Some(end) = frame_end(&first, limit)? {
         return Ok(first.slice(..end));
     }
+
     // Box the future that waits for more frames, so that it does not enlarge the future of a request that arrives in
     // one frame.
     let charge = remote.anonymous.charge(Kind::Requests);
@@ -119,6 +120,7 @@ where
     // Leave room for a few more frames, because a buffer that grows is copied.
     let mut gathered = BytesMut::with_capacity(5 * first.len());
     gathered.extend_from_slice(first);
+
     while let Some(data) = next_data(body).await? {
         gathered.extend_from_slice(&data);
         if let Some(end) = frame_end(&gathered, limit)? {
@@ -179,6 +181,7 @@ where
                 self.unpacking = None;
                 return decode(message?).map(Some);
             }
+
             if let Some(end) = frame_end(&self.gathered, self.limit)? {
                 // Thousands of messages may have arrived at once, so yield to other tasks.
                 tokio::task::coop::consume_budget().await;
@@ -190,6 +193,7 @@ where
                 let message = unpack(frame, self.encoding, self.limit)?;
                 return decode(message).map(Some);
             }
+
             match next_data(&mut self.body).await? {
                 Some(data) => self.gathered.extend_from_slice(&data),
                 None if self.gathered.is_empty() => return Ok(None),
@@ -267,6 +271,7 @@ fn unpack_compressed(frame: Bytes, limit: usize, remote: &Remote) -> Boxed<Resul
             short => return boxed(std::future::ready(short)),
         }
     }
+
     let client = remote.anonymous.clone();
     boxed(async move {
         let mut charge = client.try_charge(Kind::Requests, frame.len())?;
@@ -284,6 +289,7 @@ fn inflate(compressed: &[u8], limit: usize) -> Result<Bytes, Status> {
     let read = GzDecoder::new(compressed)
         .take((limit as u64).saturating_add(1))
         .read_to_end(&mut message);
+
     let reason = match read.map_err(|error| error.kind()) {
         _ if message.len() > limit => return Err(Detailed::DecompressedTooLarge { limit }.into()),
         Ok(_) => return Ok(message.into()),
@@ -332,6 +338,7 @@ fn refusal(error: DecodeError) -> Status {
     if error.contains(txn::TOO_MANY) {
         return ApiError::TooManyOps.into();
     }
+
     let reason = if error.contains("UTF-8") {
         "string field contains invalid UTF-8"
     } else {
@@ -349,6 +356,7 @@ pub fn encode<M: Message>(message: &M, encoding: Encoding) -> Result<Bytes, Stat
 pub fn write<M: Message>(message: &M) -> Result<Encoded, Status> {
     let length = message.encoded_len();
     check_length(length)?;
+
     let mut bytes = Vec::with_capacity(PREFIX + length);
     bytes.resize(PREFIX, 0);
     message.encode_raw(&mut bytes);
@@ -368,10 +376,9 @@ pub async fn pack(
     if encoding == Encoding::Identity {
         return Ok((seal(encoded, encoding)?, charge));
     }
-    let (client, is_long) = (
-        charge.account().clone(),
-        encoded.message().len() >= LARGE_BYTES,
-    );
+
+    let client = charge.account().clone();
+    let is_long = encoded.message().len() >= LARGE_BYTES;
     let compress = move || seal(encoded, encoding).map(|frame| (frame, charge));
     convert(&client, is_long, compress).await
 }
@@ -381,11 +388,13 @@ pub fn seal(encoded: Encoded, encoding: Encoding) -> Result<Bytes, Status> {
     if encoding == Encoding::Gzip {
         return deflate(encoded.message());
     }
+
     let length = check_length(encoded.message().len())?;
     let Encoded { mut bytes, start } = encoded;
     let frame = start - PREFIX;
     bytes[frame] = 0;
     bytes[frame + 1..start].copy_from_slice(&length);
+
     let mut bytes = Bytes::from(bytes);
     bytes.advance(frame);
     Ok(bytes)
@@ -407,6 +416,7 @@ fn deflate(message: &[u8]) -> Result<Bytes, Status> {
         .write_all(message)
         .expect("writing to a Vec cannot fail");
     let mut frame = encoder.finish().expect("writing to a Vec cannot fail");
+
     let length = check_length(frame.len() - PREFIX)?;
     frame[1..PREFIX].copy_from_slice(&length);
     Ok(frame.into())

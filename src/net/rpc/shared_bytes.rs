@@ -97,6 +97,7 @@ impl Buf for Data {
             joined.put(Buf::take(self, count));
             return joined.freeze();
         }
+
         let bytes = match self.gap {
             0 => self.next.slice(..count),
             _ => self.own.slice(..count),
@@ -111,6 +112,7 @@ impl Buf for Data {
         if let Some(charge) = &self.charge {
             charge.account().note_sent(count);
         }
+
         loop {
             let own = count.min(self.gap);
             self.own.advance(own);
@@ -119,11 +121,13 @@ impl Buf for Data {
             if self.gap > 0 || count < self.next.len() {
                 return self.next.advance(count);
             }
+
             count -= self.next.len();
             let Some(piece) = self.later.next() else {
                 return self.next.clear();
             };
-            (self.gap, self.next) = (piece.gap, piece.shared);
+            self.gap = piece.gap;
+            self.next = piece.shared;
         }
     }
 }
@@ -157,6 +161,7 @@ impl Joined {
                 .map(Bytes::len)
                 .filter(move |length| *length < least)
         };
+
         let mut least = SHARED_BYTES;
         if copied(least).sum::<usize>() > MAX_COPIED_BYTES {
             least = TINY_BYTES;
@@ -164,6 +169,7 @@ impl Joined {
             self.own.reserve(copied(least).sum());
             self.pieces.reserve(all.len() - copied(least).count() + 1);
         }
+
         all.into_iter()
             .for_each(|bytes| self.share_from(least, bytes));
     }
@@ -186,6 +192,7 @@ impl Joined {
         if self.before < self.own.len() {
             self.push(Bytes::new());
         }
+
         let left = self.own.len() + self.shared;
         let mut data = Data {
             own: self.own.into(),

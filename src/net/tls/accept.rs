@@ -83,6 +83,7 @@ pub(crate) struct Accepted<S> {
 impl Acceptor {
     pub fn new(options: &Options, endpoint: Endpoint) -> Result<Acceptor, Reason> {
         options.check()?;
+
         let paths = [
             options.cert_source().to_string(),
             options.key.clone(),
@@ -93,6 +94,7 @@ impl Acceptor {
             Endpoint::Peer => &[HTTP_1],
             _ => &[HTTP_2, HTTP_1],
         };
+
         let given = options.clone();
         Ok(Acceptor {
             loaded: Reloading::new(paths, move || LoadedServer::new(&given, protocols))?,
@@ -119,7 +121,8 @@ impl Acceptor {
 
     /// When the certificates of clients expire, by subject, if that is soon.
     pub fn expiring_clients(&self) -> HashMap<String, SystemTime> {
-        let (mut expiring, now) = (self.expiring.lock(), self.options.settings.now());
+        let mut expiring = self.expiring.lock();
+        let now = self.options.settings.now();
         expiring.retain(|_, until| *until > now);
         expiring.clone()
     }
@@ -128,9 +131,11 @@ impl Acceptor {
     fn note_expiry(&self, client: &X509Certificate<'_>) {
         let name = client.subject().to_string();
         let until = SystemTime::from(client.validity().not_after.to_datetime());
+
         let mut expiring = self.expiring.lock();
         expiring.remove(&name);
-        if until < self.options.settings.now() + EXPIRES_SOON && expiring.len() < MAX_EXPIRING {
+        let expires_soon = until < self.options.settings.now() + EXPIRES_SOON;
+        if expires_soon && expiring.len() < MAX_EXPIRING {
             expiring.insert(name, until);
         }
     }
@@ -153,12 +158,14 @@ impl Acceptor {
         client: &Remote,
         deadline: Instant,
     ) -> Option<Accepted<S>> {
-        let (from, mut server_name) = (client.address.as_str(), String::new());
+        let from = client.address.as_str();
+        let mut server_name = String::new();
         let accepted = self.try_accept(stream, remote, &mut server_name);
         let error = match threads::until(deadline, accepted).await {
             Ok(accepted) => return Some(accepted),
             Err(error) => error,
         };
+
         match error.kind() {
             // A closed connection is logged only at debug level: clients try several members at once, and keep the
             // first that responds.
@@ -179,6 +186,7 @@ impl Acceptor {
         if !self.should_log(from, &reason) {
             return;
         }
+
         let advice = match self.options.cluster_key {
             Some(_) => CLUSTER_KEY_ADVICE,
             None => PEER_ADVICE,
@@ -187,6 +195,7 @@ impl Acceptor {
             Endpoint::Peer => ("peer", errors::needs_advice(error).then_some(advice)),
             _ => ("client", None),
         };
+
         warn!(
             "remote-addr" = from,
             "server-name" = server_name,
@@ -201,7 +210,9 @@ impl Acceptor {
         // Ignore digits, because a reason can contain the current time. Otherwise repeated rejections would all look
         // different, and each would be logged.
         let reason = reason.replace(char::is_numeric, "");
-        let (now, mut logged) = (Instant::now(), self.logged.lock());
+
+        let now = Instant::now();
+        let mut logged = self.logged.lock();
         logged.retain(|_, at| now - *at < LOG_AGAIN_AFTER);
         let key = logged.hasher().hash_one((host, reason));
         if logged.contains_key(&key) {
@@ -227,6 +238,7 @@ impl Acceptor {
         let (sni, stream) = threads::run(handshake).await?;
         *server_name = sni.unwrap_or_default();
         let stream = stream?;
+
         let session = stream.get_ref().1;
         let http2 = session.alpn_protocol().map(|protocol| protocol == HTTP_2);
         let mut common_name = None;
@@ -238,6 +250,7 @@ impl Acceptor {
                 verify::check_time(&parsed, now.unwrap_or_else(UnixTime::now))
                     .map_err(io::Error::other)?;
             }
+
             self.note_expiry(&parsed);
             if self.options.client_cert_auth {
                 common_name = Some(verify::common_name(&parsed).unwrap_or_default());
@@ -246,6 +259,7 @@ impl Acceptor {
                 address::check(leaf, remote).await?;
             }
         }
+
         Ok(Accepted {
             stream: Box::new(TlsStream::Server(stream)),
             http2,
@@ -286,6 +300,7 @@ impl LoadedServer {
             ),
         };
         let until = pair.until();
+
         let builder = ServerConfig::builder_with_details(provider.clone(), clock.clone())
             .with_protocol_versions(versions)
             .map_err(|error| error.to_string())?;
@@ -300,10 +315,12 @@ impl LoadedServer {
         } else {
             builder.with_no_client_auth()
         };
+
         let mut config = builder.with_cert_resolver(pair.into_resolver());
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         // Create new ticket keys at each reload, so that sessions verified with older files cannot be resumed.
         config.ticketer = Ticketer::new().map_err(|error| error.to_string())?;
+
         Ok(LoadedServer {
             config: Arc::new(config),
             until,

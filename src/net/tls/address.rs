@@ -26,12 +26,14 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> i
     if names.allow(remote) {
         return Ok(());
     }
+
     if names.hosts.is_empty() {
         let valid = names.addresses.iter().map(IpAddr::to_string);
         let valid = valid.collect::<Vec<_>>().join(", ");
         let text = format!("x509: certificate is valid for {valid}, not {remote}");
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
     }
+
     let mut failure = None;
     let is_named = async {
         let found = dns::reverse_lookup(remote).await;
@@ -44,6 +46,7 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> i
         let lookups: FuturesUnordered<_> = lookups.map(|host| resolves_to(host, remote)).collect();
         lookups.any(std::future::ready).await
     };
+
     // Look up both directions at once, because many name servers do not answer reverse lookups.
     tokio::select! {
         biased;
@@ -51,6 +54,7 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> i
         true = is_resolved => return Ok(()),
         else => {}
     }
+
     let why = failure.map(|error| format!(" ({})", os_text(&error)));
     let hosts: Vec<String> = names.hosts.iter().map(|host| format!("{host:?}")).collect();
     let text = format!(
@@ -82,6 +86,7 @@ impl Names {
         let names = parsed
             .subject_alternative_name()
             .map_err(|error| format!("x509: malformed certificate: {error}"))?;
+
         let mut found = Names::default();
         for name in names.iter().flat_map(|names| &names.value.general_names) {
             match name {

@@ -65,6 +65,7 @@ impl Connector {
             let options = self.options.clone();
             Reloading::new(paths, move || LoadedClient::new(&options))
         });
+
         let loaded = loaded.as_ref().map_err(Reason::clone)?;
         Ok(loaded.get(|loaded| self.options.must_renew(loaded.fresh.as_ref())))
     }
@@ -93,6 +94,7 @@ impl Connector {
         };
         let name = ServerName::try_from(host.to_string())
             .map_err(|_| io::Error::other(errors::InvalidName(host.into())))?;
+
         let own = self.clone();
         let is_member = self
             .options
@@ -109,6 +111,7 @@ impl Connector {
             }
             Ok(stream)
         });
+
         let handshake = threads::until(Instant::now() + TIMEOUT, handshake);
         let stream = handshake.await.map_err(|error| {
             let mismatch = Mismatch::of(&error).filter(|_| is_member);
@@ -128,6 +131,7 @@ async fn wait_for_acceptance(
     if stream.get_ref().1.protocol_version() != Some(ProtocolVersion::TLSv1_3) {
         return Ok(());
     }
+
     poll_fn(
         |cx| match Pin::new(&mut *stream).poll_read(cx, &mut ReadBuf::new(&mut [0])) {
             Poll::Ready(read) => Poll::Ready(read.and(Err(io::ErrorKind::UnexpectedEof.into()))),
@@ -143,6 +147,7 @@ impl LoadedClient {
         if options.forbid_common_name {
             check_nameless(options.client_pair().0)?;
         }
+
         let Settings {
             versions,
             provider,
@@ -155,17 +160,20 @@ impl LoadedClient {
             }
             None => (None, None, None),
         };
+
         let trusted = if options.skip_verify {
             None
         } else {
             Some(trusted.map_or_else(|| Trusted::read(&options.trusted_ca), Ok)?)
         };
         let servers = ServerVerifier::new(trusted, options.rules(), provider.clone());
+
         let builder = ClientConfig::builder_with_details(provider.clone(), clock.clone())
             .with_protocol_versions(versions)
             .map_err(|error| error.to_string())?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(servers));
+
         let mut until = None;
         let mut http1 = match (issued, options.client_pair()) {
             (Some(pair), _) => builder.with_client_cert_resolver(pair.into_resolver()),
@@ -176,9 +184,11 @@ impl LoadedClient {
                 builder.with_client_cert_resolver(pair.into_resolver())
             }
         };
+
         http1.alpn_protocols = vec![HTTP_1.to_vec()];
         let mut http2 = http1.clone();
         http2.alpn_protocols = vec![HTTP_2.to_vec()];
+
         Ok(LoadedClient {
             http1: Arc::new(http1),
             http2: Arc::new(http2),

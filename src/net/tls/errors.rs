@@ -162,7 +162,8 @@ pub struct Objection {
 
 impl Objection {
     pub(crate) fn new(error: Error) -> Objection {
-        let (text, cause) = (plain(&error), Cause::classify(&error));
+        let text = plain(&error);
+        let cause = Cause::classify(&error);
         Objection { text, cause }
     }
 }
@@ -206,6 +207,7 @@ pub fn refusal(error: &io::Error) -> Option<String> {
     if mismatch(error).is_some() {
         return Some(error.to_string());
     }
+
     // With TLS 1.3, the other side rejects a certificate after the handshake. hyper reports that only as a cause.
     let causes = iter::successors(Some(error as &dyn std::error::Error), |&error| {
         error.source()
@@ -213,6 +215,7 @@ pub fn refusal(error: &io::Error) -> Option<String> {
     let cause: &Error = causes
         .filter_map(|cause| cause.downcast_ref())
         .find_map(tls_error)?;
+
     let is_invalid = matches!(cause, Error::InvalidCertificate(_));
     let cause = io::Error::other(cause.clone());
     let advice = match Mismatch::of(&cause) {
@@ -325,11 +328,13 @@ fn certificate(error: &CertificateError, prefix: &str) -> String {
         UnknownIssuer => UNKNOWN.to_string(),
         Expired | NotValidYet => OUTSIDE_VALIDITY.into(),
         ExpiredContext { time, not_after } => {
-            let (now, end) = (date(*time), date(*not_after));
+            let now = date(*time);
+            let end = date(*not_after);
             format!("{OUTSIDE_VALIDITY}: current time {now} is after {end}")
         }
         NotValidYetContext { time, not_before } => {
-            let (now, start) = (date(*time), date(*not_before));
+            let now = date(*time);
+            let start = date(*not_before);
             format!("{OUTSIDE_VALIDITY}: current time {now} is before {start}")
         }
         InvalidPurpose | InvalidPurposeContext { .. } => {
@@ -340,7 +345,8 @@ fn certificate(error: &CertificateError, prefix: &str) -> String {
             expected,
             presented,
         } => {
-            let (names, host) = (host_names(presented), expected.to_str());
+            let names = host_names(presented);
+            let host = expected.to_str();
             if names.is_empty() {
                 format!("certificate is not valid for any names, but wanted to match {host}")
             } else {
@@ -351,6 +357,7 @@ fn certificate(error: &CertificateError, prefix: &str) -> String {
         Other(error) => unsupported(error).map_or_else(|| error.to_string(), String::from),
         other => other.to_string(),
     };
+
     format!("{prefix}{what}")
 }
 

@@ -28,6 +28,7 @@ pub(crate) fn certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, R
             "tls: failed to find any PEM data in certificate input ({path})"
         ));
     }
+
     for certificate in &certificates {
         parse(certificate).map_err(|reason| format!("{path}: {reason}"))?;
     }
@@ -87,6 +88,7 @@ impl Pair {
     ) -> Result<Pair, Reason> {
         let secret = provider.key_provider.load_private_key(secret);
         let secret = secret.map_err(|error| errors::reason(&error))?;
+
         let own = secret.public_key();
         let fits = match (own, chain.first()) {
             (Some(own), Some(leaf)) => parse(leaf)?.public_key().raw == own.as_ref(),
@@ -124,6 +126,7 @@ impl Revoked {
         let list = unwrapped.as_ref().map_or(&bytes[..], |list| list.as_ref());
         let (_, list) = CertificateRevocationList::from_der(list)
             .map_err(|error| format!("{path}: x509: malformed crl: {error}"))?;
+
         let revoked = list.iter_revoked_certificates();
         Ok(Revoked(
             revoked

@@ -87,6 +87,7 @@ impl fmt::Display for Options {
         if let Some(Issuance { path, .. }) = &self.cluster_key {
             return write!(f, "cluster-key-file = {path}, crl-file = {}", self.crl);
         }
+
         write!(
             f,
             "cert = {}, key = {}, client-cert={}, client-key={}, trusted-ca = {}, client-cert-auth = {}, crl-file = {}",
@@ -166,6 +167,7 @@ impl Options {
                 self.allowed_hosts.join(" ")
             ));
         }
+
         if self.client_cert.is_empty() != self.client_key.is_empty() {
             return Err(format!(
                 "ClientKeyFile and ClientCertFile must both be present or both absent: key: {}, cert: {}]",

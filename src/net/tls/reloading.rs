@@ -54,6 +54,7 @@ impl<T> Reloading<T> {
             stamps,
             logged_error: String::new(),
         });
+
         Ok(Reloading {
             paths,
             value: ArcSwap::from_pointee(load()?),
@@ -73,12 +74,15 @@ impl<T> Reloading<T> {
         // Get the files' timestamps and sizes before their contents, so that a change during the reload causes another
         // reload.
         let stamps = stamps(&self.paths);
-        if stamps.is_some() && stamps == cached.stamps && !is_outdated(&self.last()) {
+        let is_unchanged = stamps.is_some() && stamps == cached.stamps;
+        if is_unchanged && !is_outdated(&self.last()) {
             return self.last();
         }
+
         let loaded = (self.load)();
         // Try again after a failure, which may be a lack of file descriptors.
         cached.stamps = stamps.filter(|_| loaded.is_ok());
+
         match loaded {
             Ok(value) => {
                 self.value.store(Arc::new(value));
@@ -94,6 +98,7 @@ impl<T> Reloading<T> {
             }
             Err(_) => {}
         }
+
         self.last()
     }
 }

@@ -29,15 +29,19 @@ pub fn make(dir: &Path, hosts: &[String], years: u64) -> Result<(String, String)
     if years == 0 {
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".into());
     }
+
     let path = |name: &str| dir.join(name).to_string_lossy().into_owned();
-    let (cert, key) = (path("cert.pem"), path("key.pem"));
+    let cert = path("cert.pem");
+    let key = path("key.pem");
     if Path::new(&cert).exists() && Path::new(&key).exists() {
         return Ok((cert, key));
     }
+
     let (cert_text, key_text) = sign(hosts, years).map_err(|error| error.to_string())?;
     let mut private = DirBuilder::new();
     let made = private.recursive(true).mode(0o700).create(dir);
     made.map_err(|error| Reason::open(dir.display(), &error))?;
+
     write(&key, 0o600, &key_text).map_err(|error| Reason::open(&key, &error))?;
     info!(path = key, "created key file");
     write(&cert, 0o644, &cert_text).map_err(|error| Reason::open(&cert, &error))?;
@@ -58,6 +62,7 @@ fn write(path: &str, mode: u32, text: &str) -> io::Result<()> {
 fn sign(hosts: &[String], years: u64) -> Result<(String, String), rcgen::Error> {
     let mut subject = DistinguishedName::new();
     subject.push(DnType::OrganizationName, "etcd");
+
     let mut names = Vec::new();
     for host in hosts {
         names.push(match host.parse::<IpAddr>() {
@@ -65,10 +70,12 @@ fn sign(hosts: &[String], years: u64) -> Result<(String, String), rcgen::Error> 
             Err(_) => SanType::DnsName(host.as_str().try_into()?),
         });
     }
+
     let now = SystemTime::now();
     let days = u32::try_from(years.saturating_mul(365)).unwrap_or(u32::MAX);
     // Limit the validity, because X.509 dates end with the year 9999.
     let until = now + DAY * days.min(365 * 7900);
+
     let mut params = CertificateParams::default();
     params.distinguished_name = subject;
     params.subject_alt_names = names;
@@ -84,12 +91,14 @@ fn sign(hosts: &[String], years: u64) -> Result<(String, String), rcgen::Error> 
         KeyUsagePurpose::CrlSign,
     ];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P521_SHA512)?;
     let certificate = params.self_signed(&key)?;
     warn!(
         "certificate-validity-bound-not-after" = %params.not_after,
         "automatically generate certificates"
     );
+
     let key = to_sec1_pem(&key).map_err(|_| rcgen::Error::RingUnspecified)?;
     Ok((certificate.pem(), key))
 }

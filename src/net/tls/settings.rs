@@ -88,11 +88,13 @@ impl Policy {
         let (min, max) = check_versions(min, max, suites)?;
         let versions = all.versions.into_iter();
         let versions = versions.filter(|supported| (min..=max).contains(&rank(supported.version)));
+
         let provider = if suites.is_empty() {
             Ok(all.provider)
         } else {
             limited(suites, max).map(Arc::new)
         };
+
         Ok(Policy {
             settings: provider.map(|provider| Settings {
                 versions: versions.collect(),
@@ -139,12 +141,15 @@ fn check_versions(min: &str, max: &str, suites: &[String]) -> Result<(usize, usi
                 format!("unexpected TLS version {name:?} (must be one of: TLS1.2, TLS1.3)")
             }),
     };
-    let (oldest, newest) = (find(min, 0)?, find(max, VERSIONS.len() - 1)?);
+
+    let oldest = find(min, 0)?;
+    let newest = find(max, VERSIONS.len() - 1)?;
     if oldest > newest {
         return Err(format!(
             "min version ({min}) is greater than max version ({max})"
         ));
     }
+
     if oldest > 0 && !suites.is_empty() {
         return Err("cipher suites cannot be configured when only TLS1.3 is enabled".into());
     }
@@ -159,6 +164,7 @@ fn limited(names: &[String], newest: usize) -> Result<CryptoProvider, String> {
         suites.any(|suite| suite.tls13().is_none() && has_name(suite.suite(), name))
     };
     let is_valid = |name: &str| known(name) || is_weak(name) || TLS_1_3.contains(&name);
+
     if let Some(name) = names.iter().find(|name| !is_valid(name)) {
         return Err(format!("unexpected TLS cipher suite {name:?}"));
     }
@@ -167,6 +173,7 @@ fn limited(names: &[String], newest: usize) -> Result<CryptoProvider, String> {
             "--cipher-suites has no supported suite for TLS 1.2; add one with ECDHE and GCM".into(),
         );
     }
+
     let is_chosen = |suite| names.iter().any(|name| has_name(suite, name));
     provider
         .cipher_suites
@@ -177,7 +184,9 @@ fn limited(names: &[String], newest: usize) -> Result<CryptoProvider, String> {
 /// Returns true if `name` names the suite. Also accepts the older, shorter names of ChaCha20 suites.
 fn has_name(suite: CipherSuite, name: &str) -> bool {
     let full = suite.as_str().unwrap_or_default();
-    full == name || full.ends_with("_POLY1305_SHA256") && full.strip_suffix("_SHA256") == Some(name)
+    let is_chacha = full.ends_with("_POLY1305_SHA256");
+    let is_short_name = is_chacha && full.strip_suffix("_SHA256") == Some(name);
+    full == name || is_short_name
 }
 
 #[cfg(test)]

@@ -83,6 +83,7 @@ impl Trusted {
                 .filter(|certificate| may_sign(certificate))
         };
         roots.add_parsable_certificates(signers().cloned());
+
         let (mut from, mut until) = (i64::MIN, i64::MAX);
         let mut all_unrestricted = true;
         let mut fewest_intermediates = usize::MAX;
@@ -92,6 +93,7 @@ impl Trusted {
             from = from.max(signer.validity().not_before.timestamp());
             until = until.min(signer.validity().not_after.timestamp());
         }
+
         Trusted {
             all_valid: from..=until,
             all_unrestricted,
@@ -125,11 +127,11 @@ impl Trusted {
     /// Returns true if the certificate is itself in the trusted file. Fails if such a certificate has the wrong
     /// validity period or key usage, or if it is the certificate of an unknown CA.
     fn has(&self, certificate: &Certificate<'_>, side: Side, now: UnixTime) -> Result<bool, Error> {
-        if !self
+        let is_listed = self
             .certificates
             .iter()
-            .any(|trusted| trusted == certificate)
-        {
+            .any(|trusted| trusted == certificate);
+        if !is_listed {
             // webpki would only report that a self-signed certificate is marked as a CA.
             return if is_self_signed_ca(certificate) {
                 Err(CertificateError::UnknownIssuer.into())
@@ -137,6 +139,7 @@ impl Trusted {
                 Ok(false)
             };
         }
+
         check_use(&parse(certificate)?, side, now)?;
         Ok(true)
     }
@@ -248,9 +251,11 @@ pub(crate) fn objection(chain: &[Certificate<'_>], trusted: &[Certificate<'_>]) 
         Ok(parsed) => parsed,
         Err(error) => return Some(error),
     };
-    if trusted.contains(leaf) || trusted.is_empty() && is_self_signed_ca(leaf) {
+    let is_assumed_trusted = trusted.is_empty() && is_self_signed_ca(leaf);
+    if trusted.contains(leaf) || is_assumed_trusted {
         return None;
     }
+
     // The verifier of clients needs at least one root.
     let anchors = if trusted.is_empty() {
         &chain[..1]
@@ -259,6 +264,7 @@ pub(crate) fn objection(chain: &[Certificate<'_>], trusted: &[Certificate<'_>]) 
     };
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(anchors.iter().cloned());
+
     let algorithms = provider.signature_verification_algorithms.all;
     let server =
         verify_server_cert_signed_by_trust_anchor(&parsed, &roots, others, now, algorithms);
@@ -267,6 +273,7 @@ pub(crate) fn objection(chain: &[Certificate<'_>], trusted: &[Certificate<'_>]) 
     let error = match (server.err()?, client.err()?) {
         (Error::InvalidCertificate(InvalidPurposeContext { .. }), error) | (error, _) => error,
     };
+
     let needs_context = matches!(
         error,
         Error::InvalidCertificate(
@@ -311,6 +318,7 @@ pub(crate) fn check_time(certificate: &X509Certificate<'_>, now: UnixTime) -> Re
     };
     let validity = certificate.validity();
     let (not_before, not_after) = (unix(validity.not_before), unix(validity.not_after));
+
     let error = match now {
         time if time < not_before => CertificateError::NotValidYetContext { time, not_before },
         time if time > not_after => CertificateError::ExpiredContext { time, not_after },
@@ -343,6 +351,7 @@ impl Rules {
         let Some(revoked) = &self.revoked else {
             return Ok(());
         };
+
         for certificate in std::iter::once(leaf).chain(others) {
             if let Some(serial) = revoked.find(&parse(certificate)?) {
                 let reason = RevokedSerial(serial.to_string());
@@ -363,6 +372,7 @@ impl Rules {
             }
             (names, _) => common_name(&parse(leaf)?).is_some_and(|name| names.contains(&name)),
         };
+
         if is_named {
             Ok(())
         } else {
@@ -405,6 +415,7 @@ impl ClientVerifier {
         } else {
             Some(chains.build().map_err(|error| error.to_string())?)
         };
+
         Ok(ClientVerifier {
             chains,
             trusted,

@@ -112,6 +112,7 @@ impl ClusterKey {
         if self.lines.iter().any(|line| line.generation > signing) {
             return Err("the old key still signs; run `kv cert rotate switch` first".into());
         }
+
         self.lines.truncate(1);
         Ok(())
     }
@@ -133,7 +134,9 @@ impl ClusterKey {
         let (unit, user) = if is_user { ("", name) } else { (name, "") };
         let mut params = leaf(unit, user, SystemTime::now(), days);
         params.extended_key_usages = vec![ClientAuth];
-        let (cas, key) = (self.cas(Port::Client)?, new_key()?);
+
+        let cas = self.cas(Port::Client)?;
+        let key = new_key()?;
         let cert = params.signed_by(&key, &cas[0]).map_err(failure)?;
         Ok(ClientFiles {
             cert: cert.pem(),
@@ -161,6 +164,7 @@ impl Line {
         let [FORMAT, generation, peer, client] = Vec::from_iter(text.split(':'))[..] else {
             return None;
         };
+
         let key = |text: &str| {
             let der = PrivatePkcs8KeyDer::from(BASE64_URL_SAFE_NO_PAD.decode(text).ok()?);
             KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256).ok()
@@ -174,7 +178,8 @@ impl Line {
 
     fn to_text(&self) -> String {
         let encode = |key: &KeyPair| BASE64_URL_SAFE_NO_PAD.encode(key.serialized_der());
-        let (peer, client) = (encode(&self.peer), encode(&self.client));
+        let peer = encode(&self.peer);
+        let client = encode(&self.client);
         format!("{FORMAT}:{}:{peer}:{client}\n", self.generation)
     }
 
@@ -184,11 +189,13 @@ impl Line {
             Port::Peer => ("peer", &self.peer),
             Port::Client => ("client", &self.client),
         };
+
         let mut params = CertificateParams::default();
         // TLS libraries find an issuer by its name, so each key needs its own.
         let id = params.key_identifier(key);
         let id = kv_text::hex(&id[..8]);
         let name = format!("kv {role} CA {id}");
+
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, name);
         params.not_before = rcgen::date_time_ymd(2000, 1, 1);
@@ -258,9 +265,11 @@ impl Issuance {
         params.extended_key_usages = vec![ServerAuth, ClientAuth];
 
         let cluster_key = ClusterKey::read(&self.path)?;
-        let (cas, key) = (cluster_key.cas(self.port)?, new_key()?);
+        let cas = cluster_key.cas(self.port)?;
+        let key = new_key()?;
         let cert = params.signed_by(&key, &cas[0]).map_err(failure)?;
         let secret = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
+
         Ok(Issued {
             pair: Pair::new(vec![cert.into()], secret, &settings.provider)?,
             trusted: Trusted::of(cas.iter().map(|ca| ca.der().clone()).collect())?,
@@ -278,6 +287,7 @@ impl Issuance {
 /// Members track expiry by subject, so the `unit` separates certificates with the same user.
 fn leaf(unit: &str, user: &str, now: SystemTime, days: u32) -> CertificateParams {
     let mut params = CertificateParams::default();
+
     // Some TLS libraries reject an empty subject.
     params.distinguished_name = DistinguishedName::new();
     params
@@ -291,6 +301,7 @@ fn leaf(unit: &str, user: &str, now: SystemTime, days: u32) -> CertificateParams
             params.distinguished_name.push(kind, name);
         }
     }
+
     // A machine without a clock starts in 1970, and an earlier date would be malformed.
     params.not_before = (now - DAY).max(SystemTime::UNIX_EPOCH).into();
     params.not_after = (now + DAY * days).into();
