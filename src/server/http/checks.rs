@@ -53,12 +53,15 @@ pub(crate) async fn run(member: Option<&Member>, root: Root<'_>, query: &str) ->
     if let Some(unknown) = unknown(&excluded, root.checks) {
         debug!(checks = unknown, "some health checks cannot be excluded");
     }
+
     let mut chosen = root.checks.to_vec();
     chosen.retain(|name| root.only.is_none_or(|only| only == *name));
     if chosen.is_empty() {
         return not_found();
     }
-    let (mut lines, mut failed) = (String::new(), false);
+
+    let mut lines = String::new();
+    let mut failed = false;
     for name in chosen.into_iter().filter(|name| !excluded.contains(name)) {
         let result = match member {
             Some(member) => check(member, root.kind, name).await,
@@ -75,9 +78,11 @@ pub(crate) async fn run(member: Option<&Member>, root: Root<'_>, query: &str) ->
             }
         }
     }
+
     if failed {
         return super::error(StatusCode::SERVICE_UNAVAILABLE, &lines);
     }
+
     let verbose = parameters(query, "verbose").next().is_some();
     let lines = if verbose { lines } else { String::new() };
     // A success has the same headers as an error.
@@ -152,6 +157,7 @@ pub(crate) async fn health(member: Option<&Member>, query: &str) -> Response<Bod
         metrics::HEALTH_SUCCESS.inc();
         return answer(StatusCode::OK, TEXT, r#"{"health":"true","reason":""}"#);
     };
+
     metrics::HEALTH_FAILURES.inc();
     let text = serde_json::json!({"health": "false", "reason": reason});
     super::error(StatusCode::SERVICE_UNAVAILABLE, &text.to_string())
@@ -171,6 +177,7 @@ async fn unhealthy_reason(member: Option<&Member>, query: &str) -> Option<String
             return Some(format!("ALARM {kind}"));
         }
     }
+
     let is_serializable = parameters(query, "serializable").next() == Some("true");
     if let Some(Err(stall)) = member.map(|member| check_progress(member, is_serializable)) {
         warn!(error = %stall, "serving /health false; this member is stalled");
@@ -179,6 +186,7 @@ async fn unhealthy_reason(member: Option<&Member>, query: &str) -> Option<String
     if is_serializable {
         return None;
     }
+
     if let Some(damage) = member.and_then(|member| member.admin.damage()) {
         return Some(format!("DAMAGED:{damage}"));
     }
@@ -190,6 +198,7 @@ async fn unhealthy_reason(member: Option<&Member>, query: &str) -> Option<String
         warn!("serving /health false; this member has no vote yet");
         return Some("NO VOTE".to_string());
     }
+
     let error = member.node.read_index().await.err()?;
     warn!(error = %error, "serving /health false; the linearizable read failed");
     Some(format!("RANGE ERROR:{error}"))

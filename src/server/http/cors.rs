@@ -29,6 +29,7 @@ pub(crate) fn allow_origin(
     if !origin_allowed(listed, origin) {
         return;
     }
+
     let allowed = match origin {
         Some(origin) if !origin_allowed(listed, None) => origin.clone(),
         _ => HeaderValue::from_static("*"),

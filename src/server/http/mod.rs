@@ -87,6 +87,7 @@ impl Service for Http {
             let priority = rules.of("", remote.common_name.as_deref(), method, &[]);
             remote.enter("", priority).flow().note_call();
         }
+
         self.answer(request, remote).await
     }
 }
@@ -123,6 +124,7 @@ impl Http {
         if self.surface == Surface::Peer {
             return self.route(request, remote).await;
         }
+
         let is_client = self.surface == Surface::Client;
         let origin = headers.get(header::ORIGIN).cloned();
         // With TLS, no host check is needed: a DNS rebinding attacker has no certificate for its host name on this
@@ -133,6 +135,7 @@ impl Http {
             false => self.host_refusal(&request),
         };
         let has_cors = is_client && refusal.is_none();
+
         // Health checks and metrics are charged too. They fit into the bytes that each connection always gets.
         let mut response = match remote.account().open_call(0) {
             Err(error) => overloaded(&request, error),
@@ -147,6 +150,7 @@ impl Http {
                 response.map(|body| body.charged(call))
             }
         };
+
         if has_cors {
             allow_origin(
                 &self.member.config.cors,
@@ -169,6 +173,7 @@ impl Http {
         if !is_named || !is_call || !self.member.store.is_auth_enabled() {
             return None;
         }
+
         let text = "CommonName of client sending a request against gateway will be ignored and not used as expected";
         Some(error(StatusCode::BAD_REQUEST, text))
     }
@@ -190,6 +195,7 @@ impl Http {
         if host_allowed(&self.member.config.host_whitelist, host) {
             return None;
         }
+
         let text = format!(
             "\netcd received your request, but the Host header was unrecognized.\n\n\
              To fix this, choose one of the following options:\n\
@@ -212,6 +218,7 @@ impl Http {
         if path == "/v3" && self.gateway.is_some() {
             return moved(&request, "/v3/");
         }
+
         if self.surface == Surface::Peer {
             return peer::serve(self.member.clone(), request, remote, path).await;
         }
@@ -219,6 +226,7 @@ impl Http {
         if let Some(gateway) = gateway.filter(|_| path.starts_with("/v3/")) {
             return gateway::serve(gateway, path, request, remote).await;
         }
+
         match self.surface {
             Surface::Client if path.starts_with("/v2/") && self.member.config.enable_v2 => {
                 let request = v2::read_request(request, &remote).await;
@@ -274,6 +282,7 @@ pub(crate) async fn pages(
     if path == "/metrics" {
         return monitoring::metrics(member.cloned(), request.headers(), account).await;
     }
+
     let root = Root::of(path);
     if root.is_none() && path != "/health" {
         return not_found();
@@ -281,6 +290,7 @@ pub(crate) async fn pages(
     if request.method() != Method::GET {
         return method_not_allowed("GET");
     }
+
     let query = request.uri().query().unwrap_or_default();
     let member = member.map(|member| &**member);
     match root {
@@ -329,6 +339,7 @@ fn moved<B>(request: &Request<B>, path: &str) -> Response<Body> {
         Some(query) => format!("{path}?{query}"),
         None => path.to_string(),
     };
+
     let kind = HeaderValue::from_static("text/html; charset=utf-8");
     let mut response = match *request.method() {
         Method::GET => {
@@ -339,6 +350,7 @@ fn moved<B>(request: &Request<B>, path: &str) -> Response<Body> {
         Method::HEAD => answer(StatusCode::TEMPORARY_REDIRECT, kind, ""),
         _ => empty(StatusCode::TEMPORARY_REDIRECT),
     };
+
     if let Ok(location) = HeaderValue::try_from(location) {
         response.headers_mut().insert(header::LOCATION, location);
     }
@@ -368,10 +380,12 @@ fn clean_path(path: &str) -> Cow<'_, str> {
             part => parts.push(part),
         }
     }
+
     let mut clean = format!("/{}", parts.join("/"));
     if path.ends_with('/') && clean != "/" {
         clean.push('/');
     }
+
     if clean == path || path == "*" {
         Cow::Borrowed(path)
     } else {

@@ -18,14 +18,17 @@ use super::{EXPOSITION, Http, answer};
 fn scrape(member: Option<&Member>, is_zipped: bool) -> Vec<u8> {
     /// A scrape resets some gauges before it sets them, so another scrape must not read them meanwhile.
     static GAUGES: Mutex<()> = Mutex::new(());
+
     let _gauges = GAUGES.lock();
     if let Some(member) = member {
         measure(member);
     }
     resource_usage::measure();
+
     metrics::SCRAPES_IN_FLIGHT.inc();
     let text = metrics::text();
     metrics::SCRAPES_IN_FLIGHT.dec();
+
     if is_zipped {
         gzip(text.as_bytes())
     } else {
@@ -40,16 +43,19 @@ pub(crate) async fn metrics(
 ) -> Response<Body> {
     /// Scrapes have their own workers, so that they never wait for the jobs of calls.
     static SCRAPERS: LazyLock<Workers> = LazyLock::new(|| Workers::new(1));
+
     let [good, ..] = ["200", "500", "503"].map(|code| metrics::SCRAPES.with_label_values(&[code]));
     let is_zipped = headers
         .get_all(header::ACCEPT_ENCODING)
         .iter()
         .filter_map(|value| value.to_str().ok())
         .any(|value| value.split(',').any(|item| item.trim().starts_with("gzip")));
+
     let page = SCRAPERS
         .run(client, move || scrape(member.as_deref(), is_zipped))
         .await;
     good.inc();
+
     let mut response = answer(StatusCode::OK, EXPOSITION, page);
     let gzip = is_zipped.then_some((header::CONTENT_ENCODING, HeaderValue::from_static("gzip")));
     response.headers_mut().extend(gzip);
@@ -62,6 +68,7 @@ impl Http {
         let status = self.member.node.status();
         let id = format!("{:x}", status.id);
         let leads = status.leader == status.id;
+
         let progress = self.member.node.progress().into_iter();
         let progress = progress.map(|(id, matching)| {
             let state = if self.member.node.peers().is_silent(id) {
@@ -73,6 +80,7 @@ impl Http {
             (format!("{id:x}"), entry)
         });
         let progress: serde_json::Map<_, _> = progress.collect();
+
         let mut raft = json!({
             "id": id,
             "term": status.term,
@@ -89,6 +97,7 @@ impl Http {
             "leadtransferee": "0",
         });
         raft.sort_all_objects();
+
         let arguments = kv_text::secrets::redact_arguments(std::env::args());
         let limit = resource_usage::file_limit();
         resource_usage::measure_usage();
@@ -96,6 +105,7 @@ impl Http {
             "Alloc": metrics::PROCESS_RESIDENT.get(),
             "Sys": metrics::PROCESS_VIRTUAL.get(),
         });
+
         let text = format!(
             "{{\n\"cmdline\": {},\n\"file_descriptor_limit\": {limit},\n\"memstats\": {memory},\n\"raft.status\": {raft}\n}}\n",
             json!(arguments)
@@ -126,6 +136,7 @@ fn measure(member: &Member) {
     metrics::INCARNATION
         .with_label_values(&[&incarnation])
         .set(1);
+
     let status = member.node.status();
     metrics::PROPOSALS_COMMITTED.set(status.committed as i64);
     metrics::PROPOSALS_APPLIED.set(status.applied as i64);
@@ -133,12 +144,14 @@ fn measure(member: &Member) {
     metrics::IS_LEADER.set(i64::from(status.leader == status.id));
     metrics::IS_LEARNER.set(i64::from(status.is_learner));
     member.admin.measure();
+
     metrics::ALARMS.reset();
     for alarm in member.store.alarms() {
         let member = format!("{:x}", alarm.member_id);
         let kind = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
         metrics::ALARMS.with_label_values(&[&member, kind]).set(1);
     }
+
     metrics::KNOWN_PEERS.reset();
     for known in member.node.cluster().members() {
         let labels = [format!("{:x}", status.id), format!("{:x}", known.id)];

@@ -46,6 +46,7 @@ pub(crate) async fn serve(
     if path == peer_dialer::PATH {
         return route(&member, request, &remote, &path).await;
     }
+
     let main = member.node.threads().main.clone();
     let routed = async move { route(&member, request, &remote, &path).await };
     run_on(&main, routed).await
@@ -71,6 +72,7 @@ async fn route(
     if request.method().as_str() != allowed && path != "/raft/probing" {
         return method_not_allowed(allowed);
     }
+
     match path {
         "/version" => super::version(member),
         "/members" => members(member),
@@ -114,6 +116,7 @@ fn members(member: &Member) -> Response<Body> {
     let rows = Vec::from_iter(list.iter().map(messages::MemberJson::from));
     let text = format!("{}\n", json!(rows));
     let mut response = answer(StatusCode::OK, JSON, text);
+
     let cluster = member.node.cluster();
     let removed = Vec::from_iter(cluster.removed().map(|id| format!("{id:x}"))).join(",");
     let removed = HeaderValue::try_from(removed).expect("hex digits and commas");
@@ -133,6 +136,7 @@ async fn hash(member: &Member, request: Request<RequestBody>, remote: &Remote) -
             error(StatusCode::PRECONDITION_FAILED, OTHER_CLUSTER),
         );
     }
+
     let Some(body) = remote.read(request.into_body(), MAX_BODY).await else {
         return error(StatusCode::BAD_REQUEST, "error reading body");
     };
@@ -142,6 +146,7 @@ async fn hash(member: &Member, request: Request<RequestBody>, remote: &Remote) -
     let Some(Some(revision)) = revision else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
+
     match member.admin.hash_kv(revision, &remote.account()).await {
         Ok((hash, current)) => {
             let text = format!(
@@ -197,6 +202,7 @@ fn accept_peer(
     {
         store.node().record_foreign(from);
     }
+
     let is_recipient = read_id(request.headers(), TO) == Some(own.member_id);
     let is_removed = |from| store.node().cluster().is_removed(from);
     let here = store.clone();
@@ -227,10 +233,9 @@ where
         let refusal = error(StatusCode::PRECONDITION_FAILED, OTHER_CLUSTER);
         return with_cluster(own, refusal);
     }
-    let (from, to) = (
-        read_id(request.headers(), FROM),
-        read_id(request.headers(), TO),
-    );
+
+    let from = read_id(request.headers(), FROM);
+    let to = read_id(request.headers(), TO);
     let is_recipient = to.is_some_and(|to| to == own.member_id || to == ANY_MEMBER);
     if !is_recipient && !from.is_some_and(is_removed) {
         return error(StatusCode::PRECONDITION_FAILED, "to field mismatch");
@@ -241,12 +246,14 @@ where
             "missing or invalid X-Server-From header: expected the sender's member ID",
         );
     };
+
     if request.headers().get(header::UPGRADE) != Some(&PROTOCOL) {
         return error(
             StatusCode::UPGRADE_REQUIRED,
             "missing header Upgrade: kv-peer; this URL is only for members of the cluster",
         );
     }
+
     let upgrade = hyper::upgrade::on(&mut request);
     peer_connections.spawn("peer connection", async move {
         let served = match upgrade.await {
@@ -257,6 +264,7 @@ where
             debug!("remote-peer-id" = format!("{from:x}"), error = %error, "peer connection failed");
         }
     });
+
     let mut response = super::empty(StatusCode::SWITCHING_PROTOCOLS);
     let headers = response.headers_mut();
     headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
@@ -284,6 +292,7 @@ async fn lease(member: &Member, request: Request<RequestBody>, remote: &Remote) 
     let Ok(request) = LeaseKeepAliveRequest::decode(body) else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
+
     let renewal = Renewal {
         id: request.id,
         epoch: None,
@@ -311,6 +320,7 @@ async fn promote(
         let text = format!("member {text} not found in cluster");
         return with_cluster(member.identity(), error(StatusCode::NOT_FOUND, &text));
     };
+
     let credentials = Credentials::new(headers, None);
     let user = audit::user(member, &credentials);
     let entry = Entry::new(remote, &user, "MemberPromote", &format!("{id:x}"));
@@ -326,6 +336,7 @@ async fn promote(
         let refused = answer(StatusCode::INTERNAL_SERVER_ERROR, JSON, text);
         return with_cluster(member.identity(), refused);
     }
+
     let change = MemberChange {
         change: Some(Change::Promote(MemberPromoteRequest { id })),
         ..MemberChange::default()
@@ -336,6 +347,7 @@ async fn promote(
             .as_ref()
             .map_or_else(Error::to_string, |()| "ok".into()),
     );
+
     let response = match changed {
         Ok(()) => return members(member),
         Err(Error::Api(ApiError::MemberNotFound)) => {

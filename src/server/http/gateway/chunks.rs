@@ -45,7 +45,8 @@ impl Chunks {
 
     /// Returns the next chunk, and the rest of the text.
     async fn split(mut self) -> Result<(Data, Option<Chunks>), Status> {
-        let (mut text, mut charge) = (String::new(), self.account.charge(Kind::Responses));
+        let mut text = String::new();
+        let mut charge = self.account.charge(Kind::Responses);
         while let Some(piece) = self.pieces.next() {
             text.push_str(&piece.ok_or(Unlisted::AnswerNotJson)?);
             if text.len() >= charge.bytes() + STEP_BYTES {

@@ -39,6 +39,7 @@ pub(crate) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     let Some(value) = headers.get("grpc-timeout") else {
         return Ok(None);
     };
+
     let value = String::from_utf8_lossy(value.as_bytes());
     let timeout = head::timeout(&value);
     let refusal = |_| {

@@ -89,17 +89,17 @@ impl Gateway {
         remote: &Arc<Remote>,
     ) -> Result<Response<Body>, Status> {
         let (parts, body) = request.into_parts();
-        let (headers, timeout) = (
-            metadata::of(&parts.headers),
-            metadata::timeout(&parts.headers)?,
-        );
+        let headers = metadata::of(&parts.headers);
+        let timeout = metadata::timeout(&parts.headers)?;
         drop(parts);
+
         let charge = remote.account().charge(Kind::Requests);
         let mut values = Values::new(body, self.member.config.max_receive_bytes(), charge);
         if route.method.shape() != Shape::Unary {
             // Box the future of a streaming call, so that it does not enlarge the future of a unary call.
             return Box::pin(stream::call(self, route, headers, values, timeout, remote)).await;
         }
+
         let frame = first(route, &mut values).await?;
         let called = self
             .grpc
@@ -109,6 +109,7 @@ impl Gateway {
             called = called => called?,
             Err(closed) = values.discard_rest() => return Err(closed),
         };
+
         let mut response = Data::from(frame).charged(charge);
         response.advance(message::PREFIX);
         let account = remote.account();
@@ -129,7 +130,8 @@ async fn read(
     text: Bytes,
     client: Arc<Account>,
 ) -> Result<Bytes, Status> {
-    let (is_large, start) = (text.len() >= LARGE_BYTES, message::PREFIX);
+    let is_large = text.len() >= LARGE_BYTES;
+    let start = message::PREFIX;
     let bytes = convert(&client, is_large, move || json::read(of, &text, start)).await;
     let bytes = bytes.map_err(|reason| Detailed::InvalidJson { reason })?;
     message::seal(Encoded { bytes, start }, Encoding::Identity)

@@ -37,7 +37,8 @@ pub(crate) async fn call(
     timeout: Option<Duration>,
     remote: &Arc<Remote>,
 ) -> Result<Response<Body>, Status> {
-    let (grpc, method) = (&gateway.grpc, route.method);
+    let grpc = &gateway.grpc;
+    let method = route.method;
     let response = match method.shape() {
         Shape::Bidirectional => {
             let next = move |(values, has_begun)| next_request(values, &route.takes, has_begun);
@@ -51,6 +52,7 @@ pub(crate) async fn call(
             grpc.stream(method, headers, message, timeout, remote).await
         }
     };
+
     Ok(match answers(response) {
         Ok(answers) => respond(lines(answers, &route.gives, remote.account())).await,
         Err(status) => refuse(&status),
@@ -82,6 +84,7 @@ async fn next_line(
     let Some(message) = answers.message().await? else {
         return Ok(None);
     };
+
     let start = std::iter::once(Some("{\"result\":".to_string()));
     let pieces = start.chain(json::write(of, message, Escape::Html));
     let pieces = pieces.chain([Some("}\n".to_string())]);
@@ -157,6 +160,7 @@ impl Answers {
                 }
             }
         }
+
         let length = self.rest.try_get_u8().and_then(|_| self.rest.try_get_u32());
         let length = length.map_err(|_| Unlisted::AnswerNotJson)? as usize;
         // Only small messages share a frame. A large message is not copied, because many watchers may share its bytes.

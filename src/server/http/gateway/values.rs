@@ -70,17 +70,20 @@ impl Values {
             if let Some(end) = self.extent.scan(&self.text[self.seen..]) {
                 return self.take(end).map(Some);
             }
+
             self.seen = self.text.len();
-            let too_long = self.seen > self.longest * TEXT_PER_BYTE;
-            if self.extent.is_blank() || self.dropped > 0 || too_long {
+            let is_oversized = self.dropped > 0 || self.seen > self.longest * TEXT_PER_BYTE;
+            if self.extent.is_blank() || is_oversized {
                 self.forget();
             }
+
             if self.ended && self.extent.is_blank() {
                 return Ok(None);
             }
             if self.ended || self.dropped > self.longest * MAX_TIMES_LONGEST {
                 return self.take(0).map(Some);
             }
+
             match self.body.frame().await {
                 Some(Ok(frame)) => {
                     let data = frame.into_data().unwrap_or_default();
@@ -110,12 +113,14 @@ impl Values {
         let value = self.text.split_to(self.seen + end).freeze();
         self.seen = 0;
         self.extent = Extent::default();
+
         match std::mem::take(&mut self.dropped) {
             0 => Ok(value),
             // The error reports the approximate size as protobuf: three quarters of the JSON text, as if all of it were
             // base64.
             dropped => {
-                let (length, limit) = ((dropped + value.len()) * 3 / 4, self.longest);
+                let length = (dropped + value.len()) * 3 / 4;
+                let limit = self.longest;
                 Err(Detailed::ReceivedTooLarge { length, limit }.into())
             }
         }

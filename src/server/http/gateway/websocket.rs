@@ -71,6 +71,7 @@ pub(crate) fn accept(
         Ok(key) => key,
         Err(text) => return error(StatusCode::BAD_REQUEST, text),
     };
+
     // Browsers do not enforce CORS for WebSockets, so the server must check the origin.
     let origin = request.headers().get(header::ORIGIN);
     if origin.is_some() && !origin_allowed(&gateway.member.config.cors, origin) {
@@ -79,6 +80,7 @@ pub(crate) fn accept(
             "websocket: request origin not allowed",
         );
     }
+
     let upgrade = hyper::upgrade::on(&mut request);
     let (mut parts, _) = request.into_parts();
     let token = token(&parts.headers);
@@ -87,7 +89,9 @@ pub(crate) fn accept(
         parts.headers.insert(header::AUTHORIZATION, token);
     }
     parts.method = http::Method::POST;
-    let (owner, stop) = (gateway.clone(), gateway.member.stop.clone());
+
+    let owner = gateway.clone();
+    let stop = gateway.member.stop.clone();
     gateway.member.streams.spawn("websocket", async move {
         let serve = async {
             match upgrade.await {
@@ -101,6 +105,7 @@ pub(crate) fn accept(
             () = stop.cancelled() => {}
         }
     });
+
     accepted(&key, with_token)
 }
 
@@ -117,6 +122,7 @@ fn key<B>(request: &Request<B>) -> Result<Vec<u8>, &'static str> {
             "websocket: unsupported version: 13 not found in 'Sec-Websocket-Version' header",
         );
     }
+
     let key = header("sec-websocket-key").unwrap_or_default();
     match BASE64_STANDARD.decode(key) {
         Ok(bytes) if bytes.len() == 16 => Ok(key.to_vec()),
@@ -139,6 +145,7 @@ fn accepted(key: &[u8], with_token: bool) -> Response<Body> {
         &[key, MAGIC.as_bytes()].concat(),
     );
     let accept = HeaderValue::from_str(&BASE64_STANDARD.encode(digest));
+
     let mut response = crate::http::empty(StatusCode::SWITCHING_PROTOCOLS);
     let headers = response.headers_mut();
     headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
@@ -167,6 +174,7 @@ async fn serve(
     let websocket = WebSocketStream::from_raw_socket(&mut socket, Role::Server, Some(config));
     let (mut output, input) = websocket.await.split();
     let (sender, texts) = mpsc::channel(QUEUED_MESSAGES);
+
     let answer = async {
         let texts = ReceiverStream::new(texts).map(|text| Ok(Frame::data(text)));
         let request = Request::from_parts(parts, StreamBody::new(texts).boxed_unsync());
@@ -175,13 +183,16 @@ async fn serve(
         let _ = send(body, &mut output).await;
         CloseCode::Normal
     };
+
     let code = {
-        let (reading, answer) = (pin!(read(input, sender)), pin!(answer));
+        let reading = pin!(read(input, sender));
+        let answer = pin!(answer);
         tokio::select! {
             code = remote.clone().in_turns(reading) => code,
             code = remote.clone().in_turns(answer) => code,
         }
     };
+
     let reason = "".into();
     let close = Message::Close(Some(CloseFrame { code, reason }));
     // Ignore errors: the client may have closed the socket already.
@@ -202,13 +213,16 @@ async fn send(
         while text.has_remaining() {
             let bytes = text.chunk().len().min(FRAGMENT_BYTES);
             let mut payload = text.chunk()[..bytes].to_vec();
-            let is_last = payload.pop_if(|byte| *byte == b'\n').is_some()
-                || (bytes == text.remaining() && body.is_end_stream());
+            let ends_line = payload.pop_if(|byte| *byte == b'\n').is_some();
+            let ends_body = bytes == text.remaining() && body.is_end_stream();
+            let is_last = ends_line || ends_body;
+
             output.send(fragment(payload, is_first, is_last)).await?;
             is_first = is_last;
             text.advance(bytes);
         }
     }
+
     if !is_first {
         output.send(fragment(Vec::new(), false, true)).await?;
     }
@@ -232,10 +246,12 @@ async fn read(
             Some(Err(Error::Protocol(_))) => return CloseCode::Protocol,
             Some(Err(_)) | None => return CloseCode::Normal,
         };
+
         // Skip control messages: the WebSocket library answers pings itself.
         if !message.is_text() && !message.is_binary() {
             continue;
         }
+
         let mut payload = Vec::from(message.into_data());
         payload.push(b'\n');
         // Ignore a send error: the call may have stopped reading messages.

@@ -42,6 +42,7 @@ impl Form {
         if text.matches('&').count() >= MAX_PARAMETERS {
             return Err("number of URL query parameters exceeded limit".into());
         }
+
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
             if pair.contains(';') {
                 return Err("invalid semicolon separator in query".into());
@@ -67,6 +68,7 @@ impl Form {
         let Some(value) = self.get(name) else {
             return Ok(false);
         };
+
         // etcd's error message quotes all parameter names except `prevExist` and `refresh`.
         let shown = match name {
             "prevExist" | "refresh" => name.to_string(),
@@ -119,12 +121,14 @@ pub(crate) fn decode(text: &str, plus: bool) -> Result<String, String> {
                     let shown = String::from_utf8_lossy(&after[..after.len().min(2)]);
                     return Err(format!("invalid URL escape {:?}", format!("%{shown}")));
                 };
+
                 decoded.push(byte);
                 rest = &after[2..];
             }
             byte => decoded.push(*byte),
         }
     }
+
     let text = String::from_utf8(decoded);
     Ok(text.unwrap_or_else(|invalid| String::from_utf8_lossy(invalid.as_bytes()).into_owned()))
 }

@@ -48,6 +48,7 @@ pub(crate) async fn serve(member: &Arc<Member>, request: BufferedRequest) -> Res
     if !known {
         return method_not_allowed("HEAD,GET,PUT,POST,DELETE");
     }
+
     let response = run(member, request, &method).await;
     response.unwrap_or_else(|refusal| refuse(&refusal))
 }
@@ -82,10 +83,12 @@ async fn run(
     if member.config.serves_discovery && registry::is_list(&path) {
         return Err(Refusal::of_request(Code::Unauthorized, INSUFFICIENT));
     }
+
     let form = Form::read(&request)?;
     let (operation, recursive) = parse(method, &path, &form)?;
     // Free the parsed parameters now: they may be large, and the request may wait for a long time.
     drop(form);
+
     let uses = [
         Use::Read { recursive },
         Use::Write { recursive },
@@ -101,6 +104,7 @@ async fn run(
     if !is_allowed {
         return Err(Refusal::of_request(Code::Unauthorized, INSUFFICIENT));
     }
+
     // The check of the permissions has verified the user.
     let account = &auth::account(&request);
     match operation {
@@ -152,6 +156,7 @@ fn key(path: &str) -> Result<String, Refusal> {
     if path.contains('\0') {
         return Err(refuse("a key must not contain a NUL byte".into()));
     }
+
     let inside = NodePath::new(&path).to_string();
     Ok(format!("{}{}", v2::KEYS, inside.trim_end_matches('/')))
 }
@@ -161,9 +166,13 @@ fn parse(method: &Method, path: &str, form: &Form) -> Result<(Operation, bool), 
     let since = form.number("waitIndex", Code::IndexNotNumber)?;
     let switches = ["recursive", "sorted", "wait", "dir", "quorum", "stream"];
     let [recursive, _, wait, dir, quorum, stream] = switches.map(|name| form.bool(name));
-    let (recursive, wait, dir) = (recursive?, wait?, dir?);
-    let (quorum, stream) = (quorum?, stream?);
+    let recursive = recursive?;
+    let wait = wait?;
+    let dir = dir?;
+    let quorum = quorum?;
+    let stream = stream?;
     form.bool("sorted")?;
+
     if wait && method != Method::GET {
         let cause = r#""wait" can only be used with GET requests"#;
         return Err(Refusal::of_request(Code::InvalidField, cause));
@@ -172,6 +181,7 @@ fn parse(method: &Method, path: &str, form: &Form) -> Result<(Operation, bool), 
         let cause = r#""prevValue" cannot be empty"#;
         return Err(Refusal::of_request(Code::PrevValueRequired, cause));
     }
+
     let quiet = form.bool("noValueOnSuccess")?;
     let ttl = ttl(form)?;
     let exist = form.bool("prevExist")?;
@@ -184,7 +194,9 @@ fn parse(method: &Method, path: &str, form: &Form) -> Result<(Operation, bool), 
         let cause = "No TTL value set";
         return Err(Refusal::of_request(Code::RefreshTtlRequired, cause));
     }
-    if method == Method::GET && wait && !quorum {
+
+    let is_watch = method == Method::GET && wait && !quorum;
+    if is_watch {
         let watch_options = WatchOptions {
             node_path: NodePath::new(path),
             recursive,
@@ -196,6 +208,7 @@ fn parse(method: &Method, path: &str, form: &Form) -> Result<(Operation, bool), 
     if method == Method::GET || method == Method::HEAD {
         return Ok((Operation::Get { recursive }, recursive));
     }
+
     let exist = form.get("prevExist").map(|_| exist);
     let compares = prev_index > 0 || !form.text("prevValue").is_empty();
     let request = V2Request {
@@ -219,6 +232,7 @@ fn ttl(form: &Form) -> Result<Option<u64>, Refusal> {
     if form.text("ttl").is_empty() {
         return Ok(None);
     }
+
     let ttl = form.number("ttl", Code::TtlNotNumber)?;
     if ttl > MAX_TTL_SECONDS {
         let cause = format!("\"ttl\" exceeds the limit of {MAX_TTL_SECONDS} seconds");
@@ -251,6 +265,7 @@ async fn get(
     if let Err(error) = account.charge(Kind::Responses).wait(bytes).await {
         return Ok(unavailable(error));
     }
+
     let (listing, index) = member.store.v2_get(path, recursive)?;
     let listing = listing.with_values_of_children(reads_children);
     let chunks = Chunks::new(listing.map(Some), account.clone());
@@ -263,6 +278,7 @@ fn respond(member: &Member, index: u64, body: Body) -> Response<Body> {
     let status = member.node.status();
     let mut response = answer(StatusCode::OK, JSON, Bytes::new());
     *response.body_mut() = body;
+
     let headers = response.headers_mut();
     set(headers, ETCD_INDEX, index);
     set(headers, RAFT_INDEX, status.applied);
@@ -281,12 +297,14 @@ async fn changed(
     let action = event.action();
     let is_new = action == Create || (action == Set && event.previous.is_none());
     let index = event.node.as_ref().map_or(0, |node| node.modified_index);
+
     let text = if quiet && matches!(action, Set | Create | Update | CompareAndSwap) {
         page::short(&event)
     } else {
         let is_large = event.encoded_len() >= LARGE_BYTES;
         convert(account, is_large, move || page::event(&event)).await
     };
+
     let mut response = respond(member, index, Body::text(text));
     if is_new {
         *response.status_mut() = StatusCode::CREATED;
@@ -306,14 +324,16 @@ struct Listener {
 impl Listener {
     /// Returns true if the client may still read the path. Users and roles may have changed since the watch started.
     async fn may_read(&self) -> bool {
-        let (path, recursive) = (v2::shown(&self.path), self.recursive);
+        let path = v2::shown(&self.path);
+        let recursive = self.recursive;
         auth::may_use(&self.member, &self.login, path, [Use::Read { recursive }]).await == [true]
     }
 }
 
 /// Starts a watch. Sends the headers immediately, and each event when it happens.
 fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Body>, Refusal> {
-    let (member, account) = (listener.member.clone(), listener.account.clone());
+    let member = listener.member.clone();
+    let account = listener.account.clone();
     let (sender, mut queue) = mpsc::channel(if watch_options.stream {
         QUEUED_EVENTS
     } else {
@@ -323,6 +343,7 @@ fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Bod
     let watch = member.node.machine().v2.watch(&watch_options, sink)?;
     let index = watch.index;
     let stopped = member.stop.clone().cancelled_owned();
+
     // The queue ends when the store drops the watcher, for example because the queue is full.
     let registration = watch.registration;
     let queued = stream::poll_fn(move |cx| {
@@ -330,6 +351,7 @@ fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Bod
         queue.poll_recv(cx)
     });
     let events = stream::iter(watch.past).chain(queued.map(|(event, _)| event));
+
     let pieces = stream::unfold((events, listener), async |(mut events, listener)| {
         let event = tokio::select! {
             biased;
@@ -346,6 +368,7 @@ fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Bod
         };
         Some((page, (events, listener)))
     });
+
     let frames = pieces
         .take_until(stopped)
         .map(|piece| Ok(Frame::data(piece?)));
@@ -364,7 +387,8 @@ fn enqueue(queue: &mpsc::Sender<Queued>, account: &Arc<Account>, event: &Arc<V2E
 
 /// Waits for memory, then serializes an event for a watcher.
 async fn charged_page(event: Arc<V2Event>, account: &Arc<Account>) -> Result<Data, Error> {
-    let (bytes, mut charge) = (event.encoded_len(), account.charge(Kind::Responses));
+    let bytes = event.encoded_len();
+    let mut charge = account.charge(Kind::Responses);
     charge.wait(bytes).await?;
     let page = convert(account, bytes >= LARGE_BYTES, move || page_of(&event)).await;
     Ok(Data::from(page).charged_frame(charge))
@@ -374,11 +398,13 @@ async fn charged_page(event: Arc<V2Event>, account: &Arc<Account>) -> Result<Dat
 fn page_of(event: &Arc<V2Event>) -> Bytes {
     /// The most recently serialized watch event, and its JSON.
     static LAST: Mutex<Option<(Arc<V2Event>, Bytes)>> = Mutex::new(None);
+
     if let Some((known, page)) = &*LAST.lock()
         && Arc::ptr_eq(known, event)
     {
         return page.clone();
     }
+
     // Do not hold the lock here: a large event would block the threads that serialize small ones.
     let page = Bytes::from(page::event(event));
     *LAST.lock() = Some((event.clone(), page.clone()));

@@ -27,6 +27,7 @@ pub(crate) fn machines(member: &Member, method: &Method) -> Response<Body> {
     if !matches!(*method, Method::GET | Method::HEAD) {
         return method_not_allowed("GET,HEAD");
     }
+
     let members = member.admin.members();
     let urls = members.into_iter().flat_map(|member| member.client_urls);
     let mut urls: Vec<String> = urls.collect();
@@ -48,6 +49,7 @@ pub(crate) async fn serve(
     if !known {
         return method_not_allowed("GET,POST,DELETE,PUT");
     }
+
     let login = Login::of(&request);
     if method != Method::GET && !auth::is_root(member, &login).await {
         return no_credentials();
@@ -55,6 +57,7 @@ pub(crate) async fn serve(
     if matches!(method, Method::DELETE | Method::PUT) && id.is_empty() {
         return http::error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     }
+
     let served = match method {
         Method::GET => show(member, id),
         Method::POST => add(member, request).await,
@@ -65,8 +68,10 @@ pub(crate) async fn serve(
 }
 
 fn print(member: &etcdserverpb::Member) -> String {
-    let (id, name) = (format!("{:x}", member.id), json!(member.name));
-    let (peer, client) = (json!(member.peer_urls), json!(member.client_urls));
+    let id = format!("{:x}", member.id);
+    let name = json!(member.name);
+    let peer = json!(member.peer_urls);
+    let client = json!(member.client_urls);
     format!(r#"{{"id":"{id}","name":{name},"peerURLs":{peer},"clientURLs":{client}}}"#)
 }
 
@@ -101,6 +106,7 @@ fn addresses(request: BufferedRequest) -> Result<Vec<String>, HttpError> {
         let text = format!("Bad Content-Type {kind}, accept application/json");
         return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
     }
+
     let body = request.into_body().unwrap_or_default();
     parse(&body).map_err(|reason| (StatusCode::BAD_REQUEST, reason))
 }
@@ -111,6 +117,7 @@ fn parse(body: &[u8]) -> Result<Vec<String>, String> {
     if urls.is_empty() {
         return Err("no valid URLs given".into());
     }
+
     urls.sort();
     let wrong = urls.iter().find_map(|url| Url::parse(url).err());
     wrong.map_or(Ok(urls), |reason| Err(reason.text))
@@ -125,6 +132,7 @@ async fn change(member: &Member, id: &str, change: Change, new_id: u64) -> Resul
     let Err(error) = member.node.change_members(change).await else {
         return Ok(());
     };
+
     Err(match error {
         Error::Api(ApiError::MemberExist) => (StatusCode::CONFLICT, "membership: ID exists".into()),
         Error::Api(ApiError::PeerURLExist) => {
@@ -156,11 +164,13 @@ async fn add(member: &Member, request: BufferedRequest) -> Result<Response<Body>
     let urls = addresses(request)?;
     let seconds = member.node.clock().wall_ms() / 1000;
     let id = cluster::added_member_id(&urls, seconds);
+
     let added = MemberAddRequest {
         peer_urls: urls.clone(),
         is_learner: false,
     };
     change(member, "", Change::Add(added), id).await?;
+
     let added = etcdserverpb::Member {
         id,
         peer_urls: urls,

@@ -66,11 +66,13 @@ pub(crate) async fn route(
     path: &str,
 ) -> Response<Body> {
     request.extensions_mut().insert(remote.clone());
-    let (login, method) = (Login::of(&request), request.method().clone());
+    let login = Login::of(&request);
+    let method = request.method().clone();
     let entry = || Entry::new(&remote, &login.name(member), method.as_str(), path);
     let is_admin = path.starts_with("/v2/auth/") || path.starts_with("/v2/members");
     let is_change = matches!(method, Method::PUT | Method::POST | Method::DELETE);
     let change = (is_admin && is_change).then(entry);
+
     let response = dispatch(member, request, path).await;
     let status = response.status();
     if status == StatusCode::UNAUTHORIZED {
@@ -89,21 +91,23 @@ async fn dispatch(member: &Arc<Member>, request: BufferedRequest, path: &str) ->
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     let rest = path.strip_prefix("/v2/").unwrap_or_default();
     let (page, rest) = rest.split_once('/').unwrap_or((rest, ""));
+
     // Permissions are checked only here, not when a write is applied. So this member needs the newest users and roles.
-    if (!is_read || form::asks_for_quorum(request.uri().query().unwrap_or_default()))
-        && let Err(error) = member.node.read_index().await
-    {
+    let needs_quorum = !is_read || form::asks_for_quorum(request.uri().query().unwrap_or_default());
+    if needs_quorum && let Err(error) = member.node.read_index().await {
         return match page {
             "keys" => keys::refuse(&raft_refusal(&error)),
             _ => error_response(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error"),
         };
     }
+
     let credentials = Credentials::new(request.headers(), request.extensions().get());
     // v2 authentication replaces that of v3, except for the members.
     let needs_v3 = page == "members" || !auth::is_enabled(member);
     if needs_v3 && !passes_v3(member, &credentials).await {
         return no_credentials();
     }
+
     let mut response = match page {
         "keys" => keys::serve(member, request).await,
         "members" => members::serve(member, request, rest).await,
@@ -112,6 +116,7 @@ async fn dispatch(member: &Arc<Member>, request: BufferedRequest, path: &str) ->
         "auth" => auth::serve(member, request, rest).await,
         _ => return not_found(),
     };
+
     let id = format!("{:x}", member.identity().cluster_id);
     let id = HeaderValue::try_from(id).expect("hex digits make a header value");
     response.headers_mut().insert(CLUSTER_ID, id);
@@ -162,6 +167,7 @@ async fn propose_for(
         );
         return Err(Refusal::of_request(Code::InvalidField, cause));
     }
+
     let mut memory = account.charge(Kind::Responses);
     match member.store.v2_write(request, &mut memory).await {
         Ok(Reply::V2(done)) => done,

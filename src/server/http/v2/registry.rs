@@ -55,6 +55,7 @@ pub(crate) async fn serve(
     if path == "/new" {
         return create(member, &request, &remote).await;
     }
+
     if request.method() != Method::GET {
         if !token_exists(member, &path).await {
             // Reject writes under an unknown token: they would create a directory without a TTL, which is never
@@ -69,6 +70,7 @@ pub(crate) async fn serve(
             return error(StatusCode::FORBIDDEN, text);
         }
     }
+
     let path = format!("/v2/keys{DIRECTORY}{path}");
     let query = request.uri().query().map(|query| format!("?{query}"));
     let uri = format!("{path}{}", query.unwrap_or_default());
@@ -104,6 +106,7 @@ async fn create(
     let host = host.or_else(|| Some(request.uri().authority()?.as_str()));
     let host = host.unwrap_or("localhost").to_string();
     let scheme = if remote.is_secure { "https" } else { "http" };
+
     let form = Form::read(request).unwrap_or_default();
     let size = form.get("size").unwrap_or("3").parse();
     let size = size.ok().filter(|size| *size > 0);
@@ -111,6 +114,7 @@ async fn create(
         let text = "invalid size: expected a number of 1 or more";
         return error(StatusCode::BAD_REQUEST, text);
     };
+
     let token = format!("{:032x}", u128::from_be_bytes(passwords::random()));
     match begin(member, &token, size).await {
         Ok(()) => answer(StatusCode::OK, TEXT, format!("{scheme}://{host}/{token}")),
@@ -128,6 +132,7 @@ async fn begin(member: &Member, token: &str, size: u64) -> Result<(), Refusal> {
         ..V2Request::default()
     };
     propose(member, request).await?;
+
     let request = V2Request {
         action: V2Action::Create as i32,
         path: format!("{directory}/_config/size"),

@@ -19,6 +19,7 @@ pub(crate) fn serve(member: &Member, method: &Method, page: &str) -> Response<Bo
     if method != Method::GET {
         return method_not_allowed("GET");
     }
+
     let text = match page {
         "self" => own(member),
         "store" => member.node.machine().v2.stats(),
@@ -42,6 +43,7 @@ fn own(member: &Member) -> String {
         leader if leader == status.id => "StateLeader",
         _ => "StateFollower",
     };
+
     let clock = member.node.clock();
     let led = member.node.leader_age();
     let leader = match status.leader {
@@ -49,6 +51,7 @@ fn own(member: &Member) -> String {
         leader => format!("{leader:x}"),
     };
     let (sent, received) = member.node.appends();
+
     format!(
         r#"{{"name":{},"id":"{:x}","state":"{state}","startTime":"{}","leaderInfo":{{"leader":"{leader}","uptime":"{}","startTime":"{}"}},"recvAppendRequestCnt":{received},"sendAppendRequestCnt":{sent}}}"#,
         json!(member.config.name),
@@ -71,9 +74,11 @@ fn followers(member: &Member) -> String {
             ms(trips.shortest),
             ms(trips.longest),
         );
-        let (failed, good) = (trips.missed, trips.answered);
+        let failed = trips.missed;
+        let good = trips.answered;
         format!(r#""{id:x}":{{"latency":{latency},"counts":{{"fail":{failed},"success":{good}}}}}"#)
     });
+
     let rows: Vec<String> = rows.collect();
     let own = member.identity().member_id;
     format!(

@@ -20,6 +20,7 @@ async fn prepare(member: &Member) -> Result<(), HttpError> {
     if read(member, ENABLED_FILE).is_some() {
         return Ok(());
     }
+
     for (name, dir) in [
         ("", true),
         ("users", true),
@@ -52,6 +53,7 @@ pub(crate) async fn write(
     text: String,
 ) -> Result<bool, HttpError> {
     prepare(member).await?;
+
     let action = match before {
         Some(_) => V2Action::CompareAndSwap,
         None => V2Action::Create,
@@ -63,6 +65,7 @@ pub(crate) async fn write(
         prev_value: before.unwrap_or_default().into(),
         ..V2Request::default()
     };
+
     match propose(member, request).await {
         Ok(_) => Ok(true),
         Err(refusal) => match refusal.code {
@@ -80,6 +83,7 @@ pub(crate) async fn remove(member: &Member, name: &str) -> Result<bool, HttpErro
         path: auth_path(name),
         ..V2Request::default()
     };
+
     match propose(member, request).await {
         Ok(_) => Ok(true),
         Err(refusal) if refusal.code == Code::KeyNotFound => Ok(false),

@@ -79,6 +79,7 @@ pub(crate) async fn may_use<const N: usize>(
     if !is_enabled(member) {
         return [passes_v3(member, &login.v3).await; N];
     }
+
     let mut roles = login.roles(member).await;
     let is_guest =
         roles.is_none() && matches!(login.user, Claim::Anonymous | Claim::Certificate(_));
@@ -88,6 +89,7 @@ pub(crate) async fn may_use<const N: usize>(
     // By default, guests may write all keys. That must not open a cluster that v3 authentication has closed.
     let is_closed = is_guest && member.store.is_auth_enabled();
     let key = if key.is_empty() { "/" } else { key };
+
     let mut allowed = [false; N];
     for mut role in roles
         .iter()

@@ -100,12 +100,13 @@ impl Entry for User {
         if merges && has_roles {
             return Err(bad("User JSON contains both roles and grant/revoke"));
         }
-        let (status, mut user) = match () {
-            () if has_roles => (StatusCode::OK, create_user(member, self).await?),
-            () if !merges && User::find(member, &self.user).is_none() => {
-                (StatusCode::CREATED, create_user(member, self).await?)
-            }
-            () => (StatusCode::OK, update_user(member, self).await?),
+
+        let (status, mut user) = if has_roles {
+            (StatusCode::OK, create_user(member, self).await?)
+        } else if !merges && User::find(member, &self.user).is_none() {
+            (StatusCode::CREATED, create_user(member, self).await?)
+        } else {
+            (StatusCode::OK, update_user(member, self).await?)
         };
         user.password.clear();
         Ok((status, user))
@@ -155,6 +156,7 @@ impl Entry for Role {
         if self.role == ROOT {
             return Err(root_role());
         }
+
         if merges {
             let change = |role: Role| role.merge(&self);
             return Ok((StatusCode::OK, update(member, &self.role, change).await?));
@@ -188,14 +190,17 @@ pub(crate) async fn serve(
     let Ok(name) = form::decode(name, false) else {
         return error_response(StatusCode::BAD_REQUEST, "Invalid path");
     };
+
     let method = request.method().clone();
     if !allowed.split(',').any(|name| method == name) {
         return method_not_allowed(allowed);
     }
-    let open = kind == "enable" && method == Method::GET;
-    if !open && !is_root(member, &Login::of(&request)).await {
+
+    let is_public = kind == "enable" && method == Method::GET;
+    if !is_public && !is_root(member, &Login::of(&request)).await {
         return no_credentials();
     }
+
     let served = match (kind, name.as_str()) {
         ("enable", _) => switch(member, &method).await,
         ("users", "") => Ok(all_users(member)),
@@ -217,6 +222,7 @@ async fn switch(member: &Member, method: &Method) -> Result<Response<Body>, Http
         Method::DELETE => false,
         _ => return Ok(page(StatusCode::OK, &json!({ "enabled": on }))),
     };
+
     if on == wanted {
         let now = if on { "enabled" } else { "disabled" };
         return Err(conflict(format!("already {now}")));
@@ -225,6 +231,7 @@ async fn switch(member: &Member, method: &Method) -> Result<Response<Body>, Http
         let text = "No root user available, please create one";
         return Err(conflict(text));
     }
+
     if wanted && Role::find(member, GUEST).is_none() {
         let guest = Role {
             role: GUEST.into(),
@@ -233,6 +240,7 @@ async fn switch(member: &Member, method: &Method) -> Result<Response<Body>, Http
         };
         write(member, &file("roles", GUEST), None, print(&guest)).await?;
     }
+
     let before = on.to_string();
     write(member, ENABLED_FILE, Some(&before), wanted.to_string()).await?;
     Ok(done())
@@ -302,6 +310,7 @@ async fn entry<E: Entry>(
     if !is_name(name) {
         return Err(bad("Invalid path"));
     }
+
     match *request.method() {
         Method::GET => match E::find(member, name) {
             Some(entry) => Ok(entry.show(member)),
@@ -321,6 +330,7 @@ async fn entry<E: Entry>(
                 let text = format!("{} JSON name does not match the name in the URL", E::KIND);
                 return Err(bad(&text));
             }
+
             let (status, put) = wanted.put(member).await?;
             Ok(page(status, &put))
         }
@@ -328,7 +338,8 @@ async fn entry<E: Entry>(
 }
 
 async fn create<E: Entry>(member: &Member, entry: E) -> Result<E, HttpError> {
-    let (kind, name) = (E::KIND, entry.name());
+    let kind = E::KIND;
+    let name = entry.name();
     if write(member, &file(E::DIRECTORY, name), None, print(&entry)).await? {
         Ok(entry)
     } else {
@@ -344,10 +355,12 @@ async fn update<E: Entry>(
 ) -> Result<E, HttpError> {
     let file = file(E::DIRECTORY, name);
     loop {
-        let (before, old) = (read(member, &file), E::find(member, name));
+        let before = read(member, &file);
+        let old = E::find(member, name);
         let (Some(before), Some(old)) = (before, old) else {
             return Err(unknown(E::KIND, name, "doesn't exist."));
         };
+
         let new = change(old.clone())?;
         if new == old {
             return Err(refuse(StatusCode::BAD_REQUEST, E::UNCHANGED));
@@ -373,6 +386,7 @@ async fn create_user(member: &Member, mut user: User) -> Result<User, HttpError>
         let text = format!("Cannot create user {} with an empty password", user.user);
         return Err(refuse(StatusCode::BAD_REQUEST, text));
     }
+
     if user.user == ROOT {
         user.roles.get_or_insert_default().insert(ROOT.into());
     }
@@ -387,6 +401,7 @@ async fn update_user(member: &Member, wanted: User) -> Result<User, HttpError> {
     } else {
         Some(hash(member, wanted.password.clone()).await?)
     };
+
     let change = |mut user: User| {
         let roles = user.roles.get_or_insert_default();
         for role in wanted.grant.iter().flatten() {
@@ -395,14 +410,17 @@ async fn update_user(member: &Member, wanted: User) -> Result<User, HttpError> {
                 return Err(conflict(text));
             }
         }
+
         for role in wanted.revoke.iter().flatten() {
             if !roles.remove(role) {
                 let text = format!("Revoking ungranted role {role} for user {name}");
                 return Err(conflict(text));
             }
         }
+
         user.password = password.clone().unwrap_or(user.password);
         Ok(user)
     };
+
     update(member, name, change).await
 }
