@@ -35,10 +35,12 @@ impl Config {
             all.sort();
             all
         };
-        let (advertised, listed) = (resolved(&self.advertise_peer), resolved(own));
+        let advertised = resolved(&self.advertise_peer);
+        let listed = resolved(own);
         if advertised == listed {
             return Ok(());
         }
+
         let reason = advertised
             .iter()
             .zip(&listed)
@@ -48,6 +50,7 @@ impl Config {
                 || format!("len({advertised:?}) != len({listed:?})").replace("\", \"", "\" \""),
                 |(left, right)| format!("resolved urls: {left:?} != {right:?}"),
             );
+
         let cluster = &self.initial_cluster;
         let checked = cluster.check_advertised(&self.name, &self.advertise_peer);
         checked.map_err(|error| format!("{error} ({reason})"))
@@ -74,6 +77,7 @@ pub(super) fn join_urls(typed: &FlagValues) -> Result<Vec<Url>, Reason> {
             error.map(|text| text + "; expected a peer URL or host[:port]")
         })
     };
+
     match typed.join.as_str() {
         "" => Ok(Vec::new()),
         text if text.split(',').any(|address| address.trim().is_empty()) => {

@@ -40,18 +40,21 @@ fn addresses(typed: &FlagValues) -> Result<(), String> {
             return Err(format!("expected IP in URL for binding ({url})"));
         }
     }
+
     let hostless = |url: &&Url| url.host().is_empty();
     if let Some(url) = typed.advertise_peer.iter().find(hostless) {
         return Err(format!(
             r#"--initial-advertise-peer-urls "{url}" must be "host:port" (unexpected empty host ({url}))"#
         ));
     }
+
     let unreachable = |url: &&Url| url.host().is_empty() && !url.is_unix();
     if let Some(url) = typed.advertise_client.iter().find(unreachable) {
         return Err(format!(
             r#"--advertise-client-urls "{url}" must be in the format "host:port", "unix:/path/to/socket" or "unixs:/path/to/socket" (unexpected empty host ({url}))"#
         ));
     }
+
     let serves_grpc = |url: &&Url| typed.listen_client.contains(url);
     if let Some(url) = typed.listen_client_http.iter().find(serves_grpc) {
         return Err(format!(
@@ -62,7 +65,8 @@ fn addresses(typed: &FlagValues) -> Result<(), String> {
 }
 
 fn bootstrap(typed: &FlagValues) -> Result<(), String> {
-    let (endpoints, token) = (&typed.discovery_endpoints, &typed.discovery_token);
+    let endpoints = &typed.discovery_endpoints;
+    let token = &typed.discovery_token;
     let sources = [
         !typed.initial_cluster.is_empty() && typed.explicit.initial_cluster,
         !typed.discovery_srv.is_empty(),
@@ -72,7 +76,9 @@ fn bootstrap(typed: &FlagValues) -> Result<(), String> {
     if sources.iter().filter(|given| **given).count() > 1 {
         return Err("multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\"".into());
     }
-    if typed.init && (typed.join.is_empty() || typed.force_new_cluster) {
+
+    let may_init = !typed.join.is_empty() && !typed.force_new_cluster;
+    if typed.init && !may_init {
         return Err("--init needs --join with the addresses of all members, and excludes --force-new-cluster".into());
     }
     if typed.raise_revision && !typed.force_new_cluster {
@@ -80,13 +86,18 @@ fn bootstrap(typed: &FlagValues) -> Result<(), String> {
             "--raise-revision needs --force-new-cluster; after the recovery, remove both".into(),
         );
     }
+
     let restores = !typed.recover_from.is_empty();
-    if (typed.recover || restores) && (typed.join.is_empty() || typed.init) {
+    let recovers = typed.recover || restores;
+    let may_recover = !typed.join.is_empty() && !typed.init;
+    if recovers && !may_recover {
         return Err("--recover and --recover-from need --join with the addresses of all members, and exclude --init".into());
     }
-    if restores && (typed.recover || !typed.wal_dir.is_empty()) {
+    let may_restore = !typed.recover && typed.wal_dir.is_empty();
+    if restores && !may_restore {
         return Err("--recover-from excludes --recover and --wal-dir; for a separate log, use kv utl snapshot restore".into());
     }
+
     if !typed.join.is_empty() {
         if sources.contains(&true) {
             return Err("--join cannot be combined with --initial-cluster or discovery, which create a cluster; remove one of them".into());
@@ -95,6 +106,7 @@ fn bootstrap(typed: &FlagValues) -> Result<(), String> {
             return Err("--join needs --name or --host: give each member a name of its own, and a replacement the name of the dead member".into());
         }
     }
+
     if endpoints.is_empty() != token.is_empty() {
         return Err("both --discovery-token and --discovery-endpoints must be set".into());
     }
@@ -113,6 +125,7 @@ fn timing(typed: &FlagValues) -> Result<(), String> {
     if election == 0 {
         return Err("--election-timeout must be >0 (set to 0ms)".into());
     }
+
     if heartbeat.saturating_mul(5) > election {
         return Err(format!(
             "--election-timeout[{election}ms] should be at least as 5 times as --heartbeat-interval[{heartbeat}ms]"

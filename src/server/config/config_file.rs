@@ -140,6 +140,7 @@ fn read(text: &str) -> Result<FlagValues, Reason> {
     merge(&mut document);
     // Like etcd, report the first wrong key in alphabetical order.
     document.sort_all_objects();
+
     let mut typed = FlagValues::default();
     match document {
         Json::Null => {}
@@ -162,12 +163,14 @@ fn take(typed: &mut FlagValues, key: &str, value: &Json) -> Result<(), Reason> {
     if let Some(section) = SECTIONS.iter().find(|section| section.name == name) {
         return take_section(typed, section, "", value);
     }
+
     let flag = FoundFlag::find(&name).filter(|_| section_of(&name).is_none());
     let flag = flag.ok_or_else(|| unknown(key))?;
     let is_ignored = matches!(flag, FoundFlag::Flag(flag) if flag.support == Support::Ignored);
     if value.is_null() || is_ignored {
         return Ok(());
     }
+
     let part = match flag.kind() {
         Kind::Urls => "configJSON",
         _ if TEXTS.contains(&&*name) => "configJSON",
@@ -192,10 +195,12 @@ fn take_section(
             return Err(mismatch(value, section.kind, &place).into());
         }
     };
+
     for (key, value) in settings {
         let path = format!("{above}{}", key.to_lowercase());
         let below = format!("{path}.");
         let mut keys = section.keys.iter();
+
         // Up to 3.3, etcd's sample file had the flag name `peer-client-cert-auth` in the peer section.
         let known = keys
             .clone()
@@ -297,6 +302,7 @@ fn set(
         "snapshot-count" | "snapshot-catchup-entries" => ("int", "uint64"),
         _ => ("int", "uint"),
     };
+
     let checked = match flag.kind() {
         Kind::Bool => Value::Bool(value.as_bool().ok_or_else(|| wrong("bool"))?),
         Kind::Int => Value::Int(value.as_i64().ok_or_else(|| wrong(int))?),
@@ -323,6 +329,7 @@ fn set(
         _ if LISTS.contains(&name) => return Err(wrong("[]string").into()),
         kind => text(name, kind, value.as_str().ok_or_else(|| wrong("string"))?)?,
     };
+
     typed.put_known(flag, checked);
     Ok(())
 }
@@ -337,6 +344,7 @@ fn text(name: &str, kind: Kind, given: &str) -> Result<Value, Reason> {
         ("cors" | "host-whitelist", "") => return Ok(Value::List(vec!["*".into()])),
         _ => {}
     }
+
     flags::parse_value(kind, given).map_err(|reason| match (name, kind) {
         ("initial-cluster-state", _) => reason!("unexpected clusterState {given:?}"),
         ("advertise-client-urls", _) => {
@@ -362,6 +370,7 @@ fn mismatch(value: &Json, wanted: &str, field: &str) -> String {
     } else {
         format!("Go struct field {field}")
     };
+
     format!(
         "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {given} into {place} of type {wanted}"
     )
@@ -376,6 +385,7 @@ fn complaint(error: &serde_yaml_ng::Error) -> String {
         place.split(' ').next()?.parse().ok()
     };
     let what = problem.split(" at line ").next().unwrap_or(problem);
+
     // Go's library counts lines from 0, and omits the number of the first line.
     let at = [context, problem]
         .into_iter()

@@ -28,6 +28,7 @@ pub(crate) fn convert(typed: &FlagValues) -> Result<Config, Reason> {
         &typed.tls_max_version,
         &typed.cipher_suites,
     )?;
+
     Ok(Config {
         flags: with_effective_values(typed.clone()),
         data_dir: match typed.data_dir.as_str() {
@@ -62,6 +63,7 @@ fn with_effective_values(mut flags: FlagValues) -> FlagValues {
     replace_zero(&mut flags.batch_interval, tables.interval);
     replace_zero(&mut flags.progress_interval, Duration::from_secs(600));
     replace_zero(&mut flags.warn_unary, Duration::from_millis(300));
+
     // etcd's limits for a compaction apply only if their flags are set.
     if flags.explicit.compaction_batch {
         replace_zero(&mut flags.compaction_batch, 1_000);
@@ -71,6 +73,7 @@ fn with_effective_values(mut flags: FlagValues) -> FlagValues {
     if flags.explicit.compaction_pause {
         replace_zero(&mut flags.compaction_pause, Duration::from_millis(10));
     }
+
     flags.batch_interval = flags.batch_interval.max(Duration::from_millis(1));
     flags.progress_interval = flags.progress_interval.max(Duration::from_millis(100));
     flags.checkpoint_records = flags.checkpoint_records.max(1);
@@ -117,6 +120,7 @@ fn traces(typed: &FlagValues) -> Result<Option<u32>, String> {
     if !typed.enable_distributed_tracing {
         return Ok(None);
     }
+
     let refuse = |reason: &str| {
         // "configurition" is misspelled on purpose, to match etcd's message.
         Err(format!(

@@ -14,6 +14,7 @@ pub(crate) fn derive_defaults(typed: &mut FlagValues) {
     if typed.explicit.listen_client && !typed.explicit.advertise_client {
         typed.advertise_client.clear();
     }
+
     let has_discovery = discovery(typed).is_some() || !typed.discovery_srv_name.is_empty();
     if has_discovery && !typed.explicit.initial_cluster {
         typed.initial_cluster.clear();
@@ -33,13 +34,17 @@ pub(crate) fn use_default_host(typed: &mut FlagValues, host: Option<&str>) -> bo
             used = true;
         }
     };
-    let (peer, client) = (&mut typed.advertise_peer, &mut typed.advertise_client);
+
+    let peer = &mut typed.advertise_peer;
+    let client = &mut typed.advertise_client;
     replace(&typed.listen_peer, peer, DEFAULT_PEER_URL);
     replace(&typed.listen_client, client, DEFAULT_CLIENT_URL);
     let has_derived_urls = super::host::derive_urls(typed);
+
     let default_cluster = format!("{DEFAULT_NAME}={DEFAULT_PEER_URL}");
     let name = &typed.name;
-    if (name != DEFAULT_NAME || has_derived_urls) && typed.initial_cluster == default_cluster {
+    let is_customized = name != DEFAULT_NAME || has_derived_urls;
+    if is_customized && typed.initial_cluster == default_cluster {
         typed.initial_cluster = typed.own_entries(name);
     }
     used

@@ -23,6 +23,7 @@ pub(crate) fn read(typed: &FlagValues) -> Result<Gates, String> {
         let mut pairs = last_first.filter_map(|item| item.split_once('='));
         pairs.find_map(|(name, on)| (name == gate).then_some(on == "true"))
     };
+
     let mut gates = GATES.to_vec();
     for (name, stage, on) in &mut gates {
         let all = match *stage {
@@ -32,6 +33,7 @@ pub(crate) fn read(typed: &FlagValues) -> Result<Gates, String> {
         };
         *on = given(name).or(all).unwrap_or(*on);
     }
+
     let is_on = |gate: &str| gates.iter().any(|&(name, _, on)| name == gate && on);
     if is_on("LeaseCheckpointPersist") && !is_on("LeaseCheckpoint") {
         return Err(
@@ -39,6 +41,7 @@ pub(crate) fn read(typed: &FlagValues) -> Result<Gates, String> {
                 .into(),
         );
     }
+
     Ok(Gates {
         compact_hash_check: is_on("CompactHashCheck"),
         initial_corrupt_check: is_on("InitialCorruptCheck"),

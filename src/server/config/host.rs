@@ -22,6 +22,7 @@ pub(super) fn derive_urls(typed: &mut FlagValues) -> bool {
     if typed.host.is_empty() && !has_key(typed) {
         return false;
     }
+
     if let Some(host) = typed.host.first().filter(|_| !typed.explicit.name) {
         typed.name = unbracketed(host).to_string();
         // A changed host must find the old data. Only members on loopback addresses share a working directory.
@@ -29,12 +30,14 @@ pub(super) fn derive_urls(typed: &mut FlagValues) -> bool {
             typed.data_dir = "default.etcd".into();
         }
     }
+
     if !typed.explicit.listen_client {
         typed.listen_client = PortFlags::client(typed).listen_urls(&typed.listen_client);
     }
     if !typed.explicit.advertise_client {
         typed.advertise_client = PortFlags::client(typed).urls(&typed.advertise_client);
     }
+
     if !typed.explicit.listen_peer {
         typed.listen_peer = PortFlags::peer(typed).listen_urls(&typed.listen_peer);
     }
@@ -51,7 +54,9 @@ pub(super) fn check(typed: &FlagValues) -> Result<(), String> {
             "invalid --host {host:?}: expected a name or an IP address at which others reach this machine, without a scheme or port"
         ));
     }
-    let (client, peer) = (&PortFlags::client(typed), &PortFlags::peer(typed));
+
+    let client = &PortFlags::client(typed);
+    let peer = &PortFlags::peer(typed);
     let lists = [
         (client, "listen-client-urls", &typed.listen_client),
         (client, "advertise-client-urls", &typed.advertise_client),
@@ -126,11 +131,13 @@ impl PortFlags<'_> {
         if !self.uses_key() {
             return self.tls;
         }
+
         let advertised = self.advertise.iter().map(Url::host);
         let given = self.typed.host.iter().map(|host| unbracketed(host));
         let mut hosts = Vec::from_iter(advertised.chain(given).map(String::from));
         hosts.sort();
         hosts.dedup();
+
         self.tls.with_cluster_key(Issuance {
             user: "",
             path: self.typed.cluster_key_file.clone(),
@@ -163,6 +170,7 @@ impl PortFlags<'_> {
         if !urls.iter().all(Url::can_be_bound) {
             urls = Vec::from_iter(url(self.scheme(), "0.0.0.0", self.number));
         }
+
         // Commands on this machine connect to localhost. Members on other loopback addresses could not share it.
         let is_remote = |ip: IpAddr| !ip.is_loopback() && !ip.is_unspecified();
         let are_remote = urls
@@ -183,6 +191,7 @@ impl PortFlags<'_> {
             [] => defaults.iter().filter_map(of_default).collect(),
             hosts => hosts.iter().filter_map(of_host).collect(),
         };
+
         urls.sort();
         urls.dedup();
         urls

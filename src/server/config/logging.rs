@@ -22,6 +22,7 @@ pub(crate) fn logging(typed: &FlagValues) -> Result<telemetry::Options, LogRefus
         "zap" | "capnslog" => {}
         other => return refuse(&format!("unknown logger option {other:?}")),
     }
+
     let outputs = typed.log_outputs.clone();
     if outputs.is_empty() {
         return refuse("--log-outputs is empty; use stderr, stdout or a file name");
@@ -29,6 +30,7 @@ pub(crate) fn logging(typed: &FlagValues) -> Result<telemetry::Options, LogRefus
     if outputs.len() > 1 && outputs.iter().any(|name| name == "default") {
         return refuse(r#"multi logoutput for "default" is not supported yet"#);
     }
+
     let format = match typed.log_format.as_str() {
         "json" | "" => telemetry::Format::Json,
         "console" => telemetry::Format::Console,
@@ -37,6 +39,7 @@ pub(crate) fn logging(typed: &FlagValues) -> Result<telemetry::Options, LogRefus
             return refuse(&text);
         }
     };
+
     let level = &typed.log_level;
     let level = telemetry::Level::parse(level).ok_or(LogRefusal::Level(level.into()))?;
     let json = &typed.log_rotation_config_json;

@@ -28,6 +28,7 @@ impl Retention {
         if given.is_empty() {
             return Ok(Retention::Disabled);
         }
+
         let refuse = |what: String| Err(format!("error parsing CompactionRetention: {what}"));
         let nanos = match given.parse::<i64>() {
             Ok(number) if number >= 0 && periodic => number.saturating_mul(3_600_000_000_000),
@@ -39,6 +40,7 @@ impl Retention {
                 (None, Ok(_)) => return refuse(format!("time: invalid duration {given:?}")),
             },
         };
+
         if nanos < 0 {
             return refuse(format!("time: negative duration {given:?}"));
         }

@@ -34,6 +34,7 @@ impl Directory {
         };
         let (is_secure, host, path) = split(url).ok_or_else(bad)?;
         let path = path.trim_end_matches('/');
+
         let (dialed, path) = match (proxy, is_secure) {
             ("", _) => (host, path.to_string()),
             (_, true) => return Err("--discovery-proxy supports only discovery URLs with http, not https; remove the flag or use an http URL".into()),
@@ -42,6 +43,7 @@ impl Directory {
                 (proxy.trim_end_matches('/'), format!("http://{host}{path}"))
             }
         };
+
         let address = Address::read(&with_port(dialed, is_secure)).1;
         Ok(Directory {
             target: Target { address, is_secure },

@@ -96,6 +96,7 @@ pub(crate) async fn complete(config: &Config, is_member: bool) -> Result<Option<
     let Some(source) = &config.discovery else {
         return Ok(None);
     };
+
     let mut found = config.clone();
     let cluster = match source {
         Source::Domain => srv::find(config, is_member).await?,
@@ -113,6 +114,7 @@ pub(crate) async fn complete(config: &Config, is_member: bool) -> Result<Option<
             with_retries(|| registry.join(own.as_ref())).await?
         }
     };
+
     found.initial_cluster = InitialCluster::parse(&cluster);
     if is_member {
         info!(cluster, "discovery found all members of the new cluster");
@@ -157,7 +159,8 @@ fn cluster_of(
     own: Option<&OwnEntry>,
 ) -> Result<Option<String>, Failure> {
     if members.len() < size {
-        let (found, needed) = (members.len(), size - members.len());
+        let found = members.len();
+        let needed = size - members.len();
         info!(
             "found-peers" = found,
             "needed-peers" = needed,
@@ -165,13 +168,16 @@ fn cluster_of(
         );
         return Ok(None);
     }
+
     let members = &members[..size];
     let texts: Vec<&str> = members.iter().map(|(_, text)| text.as_str()).collect();
     let cluster = texts.join(",");
     let id = own.map(OwnEntry::key);
-    if id.is_some_and(|id| members.iter().all(|(name, _)| *name != id)) {
+    let is_left_out = id.is_some_and(|id| members.iter().all(|(name, _)| *name != id));
+    if is_left_out {
         return Err(Failure::Final(Refusal::Full(cluster)));
     }
+
     let names = Url::parse_members(&cluster);
     let names = names.map_err(|reason| Failure::permanent(format!("discovery: {reason}")))?;
     if names.len() == size {

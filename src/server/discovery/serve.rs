@@ -60,6 +60,7 @@ pub fn main(mut args: Vec<OsString>) -> ExitCode {
         Ok(discovery) => discovery,
         Err(code) => return code,
     };
+
     let Command::Serve(serve) = discovery.command;
     args.extend(serve.server_flags());
     super::super::main(args)
@@ -73,6 +74,7 @@ impl Serve {
             flag.push(value);
             flag
         };
+
         let own = [
             "--serve-discovery".into(),
             "--name=discovery".into(),

@@ -15,11 +15,14 @@ pub(crate) async fn find(config: &Config, is_member: bool) -> Result<String, Str
         "" => String::new(),
         name => format!("-{name}"),
     };
+
     let mut own = BTreeSet::new();
     for url in &config.advertise_peer {
         own.insert((address_of(url.host()).await, url.port().to_string()));
     }
-    let (mut members, mut failed) = (Vec::new(), String::new());
+
+    let mut members = Vec::new();
+    let mut failed = String::new();
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let name = format!("_{service}{suffix}._tcp.{}", config.discovery_srv);
         let records = match kv_net::lookup_srv(&name).await {
@@ -29,9 +32,11 @@ pub(crate) async fn find(config: &Config, is_member: bool) -> Result<String, Str
                 continue;
             }
         };
+
         let mut others = 0;
         for record in records {
-            let (host, port) = (record.target.trim_end_matches('.'), record.port.to_string());
+            let host = record.target.trim_end_matches('.');
+            let port = record.port.to_string();
             let address = address_of(host).await;
             let name = if own.contains(&(address, port.clone())) {
                 config.name.clone()
@@ -43,12 +48,14 @@ pub(crate) async fn find(config: &Config, is_member: bool) -> Result<String, Str
             members.push((name, format!("{scheme}://{host}:{port}")));
         }
     }
+
     if members.is_empty() {
         return Err(format!("error querying DNS SRV records: {failed}"));
     }
     if is_member {
         check(config, &members)?;
     }
+
     let pairs = members.iter().map(|(name, url)| format!("{name}={url}"));
     Ok(pairs.collect::<Vec<_>>().join(","))
 }
@@ -67,6 +74,7 @@ fn check(config: &Config, members: &[(String, String)]) -> Result<(), String> {
             "cannot find local etcd member {name:?} in SRV records"
         ));
     };
+
     let secure = url.starts_with("https:");
     match config
         .advertise_peer

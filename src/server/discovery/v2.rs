@@ -44,6 +44,7 @@ impl Registry {
             )
             .body(Full::new(Bytes::from(body)));
         let request = request.map_err(|error| Failure::permanent(error.to_string()))?;
+
         let page = self
             .dialer
             .fetch(&self.directory.target, request, timeout)
@@ -56,6 +57,7 @@ impl Registry {
         if page.status.is_server_error() {
             return Err(Failure::Transient(page.text()));
         }
+
         let bad = |_| Failure::permanent("discovery: bad discovery endpoint");
         let value = serde_json::from_slice(&page.body).map_err(bad)?;
         Ok((page, value))
@@ -74,6 +76,7 @@ impl Registry {
         let (page, value) = self.get("", REQUEST_TIMEOUT).await?;
         let index = page.headers.get("x-etcd-index");
         let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
+
         let nodes = value["node"]["nodes"].as_array();
         let mut members: Vec<_> = nodes
             .into_iter()
@@ -85,6 +88,7 @@ impl Registry {
                 (node["createdIndex"].as_u64().unwrap_or(0), (name, text))
             })
             .collect();
+
         members.sort();
         let members = members.into_iter().map(|(_, member)| member);
         Ok((members.collect(), index.unwrap_or(0)))
@@ -103,6 +107,7 @@ impl Registry {
                     .replace('&', "%26")
                     .replace('+', "%2B")
             );
+
             let page = self.send(Method::PUT, &rest, form, REQUEST_TIMEOUT).await?;
             match page.status {
                 status if status.is_success() => {}
@@ -112,11 +117,13 @@ impl Registry {
                 _ => return Err(Failure::Transient(page.text())),
             }
         }
+
         loop {
             let (members, index) = self.members().await?;
             if let Some(cluster) = cluster_of(&members, size, own)? {
                 return Ok(cluster);
             }
+
             let rest = format!("?wait=true&recursive=true&waitIndex={}", index + 1);
             // Ignore the result of the watch, including a timeout: the next iteration lists the registered members
             // again.

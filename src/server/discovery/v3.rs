@@ -20,12 +20,15 @@ fn transient(error: kv_client::Error) -> Failure {
 
 impl Registry {
     pub(crate) async fn open(config: &Config) -> Result<Registry, Reason> {
-        let (cert, key) = (&config.discovery_cert, &config.discovery_key);
+        let cert = &config.discovery_cert;
+        let key = &config.discovery_key;
         let (dialer, tls) = Dialer::of_user(tls::Options {
             skip_verify: config.discovery_insecure_skip_tls_verify,
             ..tls::Options::from_files(cert, key, &config.discovery_cacert)
         })?;
-        let (user, password) = (&config.discovery_user, &config.discovery_password);
+
+        let user = &config.discovery_user;
+        let password = &config.discovery_password;
         let (user, password) = user.split_once(':').unwrap_or((user, password));
         let given = |text: &str| Some(text.to_string()).filter(|text| !text.is_empty());
         let settings = kv_client::Config {
@@ -74,6 +77,7 @@ impl Registry {
             ..Keys::prefix(prefix.as_bytes()).at(0)
         };
         let found = self.client.kv().range(request).await.map_err(transient)?;
+
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let members = found.kvs.iter().map(|kv| {
             let name = text(&kv.key[prefix.len()..]);
@@ -94,12 +98,14 @@ impl Registry {
             );
             self.client.kv().put(request).await.map_err(transient)?;
         }
+
         let prefix = self.path("members/");
         loop {
             let (members, revision) = self.members().await?;
             if let Some(cluster) = cluster_of(&members, size, own)? {
                 return Ok(cluster);
             }
+
             let request = Keys::prefix(prefix.as_bytes()).watch_from(revision + 1);
             let watcher = self.client.watch().create(request).await;
             let mut watcher = watcher.map_err(transient)?;

@@ -51,11 +51,13 @@ pub(crate) fn read_environment(
     let former = FORMER
         .iter()
         .map(|former| (former.name, FoundFlag::Former(former)));
+
     for (name, flag) in current.chain(former).filter(|(_, flag)| flag.is_typed()) {
         let name = variable(name);
         let value = environment.iter().find(|(key, _)| *key == name);
         known.insert(name.clone());
         let Some((_, value)) = value else { continue };
+
         match flag {
             FoundFlag::Flag(flag) if flag.name == "version" => notes.push(Note::Unset),
             FoundFlag::Flag(flag) if (flag.is_explicit)(typed) => {
@@ -77,6 +79,7 @@ pub(crate) fn read_environment(
             }
         }
     }
+
     known.extend(["ETCD_UNSUPPORTED_ARCH".into(), "ETCD_VERIFY".into()]);
     notes.extend(
         environment

@@ -39,6 +39,7 @@ pub fn parse(args: &[String]) -> Result<Request, Refusal> {
             stray = Some(word);
             break;
         };
+
         let name = written.name;
         if name.is_empty() || name.starts_with('-') {
             return Err(Refusal::Syntax(reason!("bad flag syntax: {word}")));
@@ -52,6 +53,7 @@ pub fn parse(args: &[String]) -> Result<Request, Refusal> {
             let text = written.undefined() + &suggestion(name);
             return Err(Refusal::Syntax(text.into()));
         };
+
         let kind = flag.kind();
         let given = written.value(kind == Kind::Bool, &mut rest);
         let given = given.map_err(|text| Refusal::Syntax(text.into()))?;
@@ -63,6 +65,7 @@ pub fn parse(args: &[String]) -> Result<Request, Refusal> {
             Refusal::Syntax(reason.context(context))
         })?;
     }
+
     match stray {
         Some(word) => Err(Refusal::Stray(reason!("{word:?} is not a valid flag"))),
         None if typed.version => Ok(Request::Version),

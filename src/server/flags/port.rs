@@ -12,7 +12,8 @@ pub(crate) fn parse_with_port(
     args: &[String],
     environment: &[(String, String)],
 ) -> Result<Request, Refusal> {
-    let (mut port, mut others) = (None, Vec::new());
+    let mut port = None;
+    let mut others = Vec::new();
     let mut args = args.iter();
     while let Some(word) = args.next() {
         match word.split_once('=').unwrap_or((word, "")) {
@@ -23,6 +24,7 @@ pub(crate) fn parse_with_port(
             _ => others.push(word.clone()),
         }
     }
+
     let Some(port) = port else {
         return parse(&others);
     };
@@ -31,6 +33,7 @@ pub(crate) fn parse_with_port(
             "invalid value {port:?} for flag -port: expected a number from 1 to 65534"
         )));
     };
+
     let addresses = [
         ("listen-client-urls", port),
         ("advertise-client-urls", port),
@@ -43,6 +46,7 @@ pub(crate) fn parse_with_port(
         let reason = "-port cannot be combined with -host; for other ports, set the --listen and --advertise URLs";
         return Err(Refusal::Syntax(reason.into()));
     }
+
     if let Request::Run(typed) = &mut request
         && !typed.explicit.initial_cluster
     {

@@ -93,6 +93,7 @@ pub(crate) fn parse_value(kind: Kind, given: &str) -> Result<Value, Reason> {
         }
         text.split(',').map(str::to_string).collect()
     };
+
     Ok(match kind {
         Text => Value::Text(given.to_string()),
         Bool => Value::Bool(go::boolean(given).ok_or("parse error")?),
@@ -146,12 +147,16 @@ fn parse_gates(given: &str) -> Result<Vec<String>, String> {
         let (name, value) = item
             .split_once('=')
             .ok_or_else(|| format!("missing bool value for {item}"))?;
-        let (name, value) = (name.trim(), value.trim());
+        let name = name.trim();
+        let value = value.trim();
+
         let known = GATES.iter().any(|(gate, ..)| *gate == name);
         let known = known || LATER_GATES.contains(&name);
-        if !known && name != "AllAlpha" && name != "AllBeta" {
+        let is_group = name == "AllAlpha" || name == "AllBeta";
+        if !known && !is_group {
             return Err(format!("unrecognized feature gate: {name}"));
         }
+
         let on = go::parse_bool(value)
             .map_err(|error| format!("invalid value of {name}={value}, err: {error}"))?;
         gates.push(format!("{name}={on}"));

@@ -68,6 +68,7 @@ impl FlagValues {
             FoundFlag::Former(former) => former,
         };
         self.renamed.push(former.advice());
+
         let (name, value) = match (former.now, value) {
             (Now::Flag(name), value) => (name, value),
             (Now::Gate(gate), value) => {
