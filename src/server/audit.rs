@@ -72,12 +72,15 @@ impl Drop for Entry {
 fn admit_denial() -> Option<u64> {
     let (start, logged, suppressed) = &mut *DENIALS.lock();
     if start.is_none_or(|start| start.elapsed() >= Duration::from_secs(60)) {
-        (*start, *logged) = (Some(Instant::now()), 0);
+        *start = Some(Instant::now());
+        *logged = 0;
     }
+
     if *logged == DENIALS_PER_MINUTE {
         *suppressed += 1;
         return None;
     }
+
     *logged += 1;
     Some(std::mem::take(suppressed))
 }
@@ -92,6 +95,7 @@ pub(crate) fn begin(call: &Call, method: Method, message: &[u8]) -> Option<Box<E
         entry.result = None;
         return Some(Box::new(entry));
     }
+
     let entry = Entry::new(&call.remote, call.who.name(), method.name(), &target);
     Some(Box::new(entry))
 }
@@ -124,6 +128,7 @@ fn log_denial(call: &Call, method: Method, kind: StatusKind, error: &str) {
     if !is_denial(kind) {
         return;
     }
+
     // A call has no user yet if it was denied at once, or is a stream. An invalid token is not verified a second time.
     let user = match call.who.name() {
         "" if kind != StatusKind::Api(ApiError::InvalidAuthToken) => {
@@ -156,6 +161,7 @@ fn target(method: Method, message: &[u8]) -> Option<String> {
     fn of<M: Message + Default>(message: &[u8], describe: fn(M) -> String) -> Option<String> {
         M::decode(message).ok().map(describe)
     }
+
     let range = |key: &[u8], end: &[u8]| format!("key={} range-end={}", key.escape_ascii(), end.escape_ascii());
     match method {
         Method::AuthEnable | Method::AuthDisable | Method::Snapshot => Some(String::new()),

@@ -71,15 +71,18 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     if is_interactive {
         telemetry::configure_for_terminal();
     }
+
     kv_runtime::os::use_small_pages();
     kv_net::raise_file_limit();
     report_panics();
+
     if let Some(word) = args.iter().find(|word| word.to_str().is_none()) {
         return refuse(reason!("the argument {word:?} is not valid UTF-8"));
     }
     let words = args.iter().skip(1).map(|word| word.to_string_lossy());
     let words: Vec<String> = words.map(|word| word.into_owned()).collect();
     let environment = startup::configure::environment();
+
     let request = match voice {
         Voice::Etcd => flags::parse(&words),
         Voice::Own => flags::parse_with_port(&words, &environment),
@@ -118,6 +121,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             return refuse(message);
         }
     };
+
     match configure(voice, typed, environment, is_interactive) {
         Ok(configured) => run(voice, configured),
         Err(ConfigError::DataDir(fault)) => fail(voice, fault.into()),
@@ -176,10 +180,12 @@ fn run(voice: Voice, configured: Configured) -> ExitCode {
         Ok(started) => started,
         Err(error) => return fail(voice, reason!("cannot start the threads: {error}")),
     };
+
     let ended = task::run(&runtime, startup::run(configured, threads));
     // Wait at most one second for storage calls that are still running: no request needs their results.
     runtime.shutdown_timeout(Duration::from_secs(1));
     telemetry::flush();
+
     match ended {
         Ok(ending) => ending.end_process(),
         Err(fault) => fail(voice, fault.into()),
@@ -190,6 +196,7 @@ fn fail(voice: Voice, reason: Reason) -> ExitCode {
     if telemetry::is_plain() {
         return kv_cmdline::end(Voice::Own, Err(reason.into()));
     }
+
     let message = match voice {
         // etcd logs "discovery failed" for a failed start, even if discovery was not used.
         Voice::Etcd => "discovery failed",

@@ -88,6 +88,7 @@ pub(crate) fn others(config: &Config) -> Vec<Url> {
         others.retain(|url| config.init || !config.advertise_peer.contains(url));
         return others;
     }
+
     // As in etcd, a member with data ignores an invalid value. For a member without data, `Config::bootstrap_members`
     // reports the error.
     let Ok(members) = config.initial_cluster.members() else {
@@ -103,6 +104,7 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
         Ok(page) => page,
         Err(error) => return failure(&url, &error),
     };
+
     let incarnation = peer_dialer::read_id(&page.headers, peer_dialer::INCARNATION);
     let (Some(list), Some(incarnation @ 1..)) = (read_members(&page), incarnation) else {
         return match page.status {
@@ -115,6 +117,7 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
             )),
         };
     };
+
     let members = list.rows.into_iter().map(|row| Member {
         id: row.id,
         peer_urls: row.peer_urls,
@@ -156,6 +159,7 @@ pub(crate) async fn find_at(
     if others.is_empty() {
         return Err("the flags list no other member".into());
     }
+
     let asks = others.chunks(1).map(|other| {
         Box::pin(async move {
             let (own, list) = fetch_own(config, dialer, other).await?;
@@ -171,10 +175,8 @@ async fn fetch_own(
     dialer: &Dialer,
     others: &[Url],
 ) -> Result<(Option<u64>, MemberList), Reason> {
-    let (list, urls) = (
-        fetch_members(dialer, others).await?,
-        config.advertise_peer.clone(),
-    );
+    let list = fetch_members(dialer, others).await?;
+    let urls = config.advertise_peer.clone();
     Ok(blocking(move || (find_own(&urls, &list.rows, resolve), list)).await)
 }
 
@@ -193,10 +195,9 @@ fn has_run(id: u64, rows: &[Row]) -> bool {
 fn known(own: u64, list: MemberList) -> KnownMember {
     let rows = list.rows;
     let voters = rows.iter().filter(|row| !row.is_learner);
-    let (all, others) = (
-        voters.clone().count(),
-        voters.filter(|row| row.id != own).count(),
-    );
+    let all = voters.clone().count();
+    let others = voters.filter(|row| row.id != own).count();
+
     KnownMember {
         own: Identity {
             cluster_id: list.cluster_id,
@@ -237,6 +238,7 @@ pub(crate) async fn find_by_name(
     {
         return Ok(known(own, list));
     }
+
     let learners = list.rows.iter().filter(|row| row.is_learner).count();
     if learners > config.max_learners {
         let text = format!(
@@ -245,7 +247,9 @@ pub(crate) async fn find_by_name(
         );
         return Err(text.into());
     }
-    let (name, members) = (config.name.clone(), members.clone());
+
+    let name = config.name.clone();
+    let members = members.clone();
     let (own, list) = blocking(move || (find(&name, &members, &list.rows, resolve), list)).await;
     Ok(known(own?, list))
 }
@@ -258,6 +262,7 @@ fn read_members(page: &Page) -> Option<MemberList> {
     let removed = removed
         .split(',')
         .flat_map(|id| u64::from_str_radix(id, 16));
+
     let list = MemberList {
         cluster_id: peer_dialer::read_id(&page.headers, peer_dialer::CLUSTER_ID)?,
         rows: serde_json::from_slice(&page.body).ok()?,
@@ -288,6 +293,7 @@ async fn fetch_members(dialer: &Dialer, others: &[Url]) -> Result<MemberList, Re
             ),
         }
     }
+
     let text = "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs";
     Err(Reason::new(LocalCause::NoMemberList, text))
 }
@@ -298,6 +304,7 @@ async fn check_versions(dialer: &Dialer, others: &[Url]) -> Result<(), String> {
     struct Versions {
         etcdcluster: String,
     }
+
     let own = version::read(CLUSTER_VERSION);
     for url in others {
         let Ok(page) = dialer.get(&url.target(), "/version", REQUEST_TIMEOUT).await else {
@@ -320,6 +327,7 @@ fn find(name: &str, members: &Members, rows: &[Row], resolve: Resolve) -> Result
         let text = "error validating peerURLs: member count is unequal";
         return Err(Reason::new(LocalCause::MemberCount, text));
     }
+
     let local: BTreeMap<BTreeSet<String>, &str> = members
         .iter()
         .map(|(name, urls)| {
@@ -327,6 +335,7 @@ fn find(name: &str, members: &Members, rows: &[Row], resolve: Resolve) -> Result
             (urls.collect(), name.as_str())
         })
         .collect();
+
     let mut own = None;
     for row in rows {
         let urls = resolve_all(&row.peer_urls, resolve);
@@ -342,6 +351,7 @@ fn find(name: &str, members: &Members, rows: &[Row], resolve: Resolve) -> Result
             }
         }
     }
+
     let text = format!("couldn't find local name {name:?} in the running cluster");
     own.ok_or(Reason::new(LocalCause::NameNotListed, text))
 }

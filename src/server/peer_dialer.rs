@@ -93,13 +93,16 @@ impl Connect for PeerDialer {
             Lane::Hello => (ANY_MEMBER, None),
             _ => (to, own_urls.and_then(|urls| urls.join(",").try_into().ok())),
         };
+
         let ack_timeout = (lane == Lane::Append).then_some(ACK_TIMEOUT);
         let dialer = self.dialer.clone().with_ack_timeout(ack_timeout);
+
         Box::pin(async move {
             if urls.is_empty() {
                 let unknown = "no peer URL is known for this member";
                 return Err(io::Error::new(io::ErrorKind::NotFound, unknown));
             }
+
             // Try all URLs concurrently, so that an unresponsive one does not delay the others.
             let attempts = urls
                 .iter()
@@ -119,6 +122,7 @@ async fn upgrade(
     let url = Url::parse(url).map_err(io::Error::other)?;
     let target = url.target();
     let mut request = Dialer::request(&target, PATH, Bytes::new())?;
+
     let headers = request.headers_mut();
     headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(header::UPGRADE, PROTOCOL);
@@ -126,10 +130,12 @@ async fn upgrade(
     write_id(headers, CLUSTER_ID, from.cluster_id);
     write_id(headers, FROM, from.member_id);
     write_id(headers, TO, to);
+
     let response = dialer.send(&target, request).await?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         let page = Page::read(response).await?;
-        let (status, reason) = (page.status, page.text());
+        let status = page.status;
+        let reason = page.text();
         let kind = if reason.contains(OTHER_CLUSTER) && status == StatusCode::PRECONDITION_FAILED {
             io::ErrorKind::PermissionDenied
         } else {
@@ -138,6 +144,7 @@ async fn upgrade(
         let reason = format!("{url} answered {status}: {reason}");
         return Err(io::Error::new(kind, reason));
     }
+
     let upgraded = hyper::upgrade::on(response)
         .await
         .map_err(io::Error::other)?;

@@ -65,6 +65,7 @@ impl Priorities {
                 .get_or_insert_with(|| first_key(method?, message))
                 .is_some_and(|key| key.starts_with(prefix.as_bytes())),
         });
+
         match (rule, method) {
             (Some((_, priority)), _) => *priority,
             // If these calls are late, leases expire, members are restarted, or the database fills up.
@@ -87,10 +88,12 @@ fn first_key(method: Method, mut message: &[u8]) -> Option<&[u8]> {
     const FAILURE: u32 = 3;
     const COMPARED_KEY: u32 = 3;
     const NESTED_TXN: u32 = 4;
+
     if method != Txn {
         let has_key = matches!(method, Range | RangeStream | Put | DeleteRange);
         return has_key.then(|| last_field(message, KEY))?;
     }
+
     loop {
         if let Some(compare) = field(message, COMPARE) {
             return last_field(compare, COMPARED_KEY);

@@ -46,6 +46,7 @@ impl Tls {
                     .into(),
             );
         }
+
         let accept = |side: &Side, endpoint, is_used: bool| -> Result<_, Reason> {
             let acceptor = is_used.then(|| Acceptor::new(&side.options, endpoint));
             Ok(acceptor.transpose()?.map(Arc::new))
@@ -54,6 +55,7 @@ impl Tls {
         if !peer.options.is_empty() || !peer.options.trusted_ca.is_empty() {
             dialer.check()?;
         }
+
         Ok(Tls {
             shares_a_ca: peer.is_used && peer.options.shares_a_ca_with(&client.options),
             client: accept(&client, Endpoint::Client, client.is_used)?,
@@ -115,17 +117,20 @@ impl Tls {
     /// Updates the gauges for the cluster key, and for the days until each certificate expires.
     pub(crate) fn measure(&self) {
         metrics::SHARED_CA.set(self.shares_a_ca.into());
+
         metrics::CLUSTER_KEY.reset();
         if let Some(generations) = self.generations() {
             metrics::CLUSTER_KEY
                 .with_label_values(&[&generations])
                 .set(1);
         }
+
         metrics::CLIENT_CERTIFICATE_DAYS.reset();
         for (name, left) in self.expiring_clients() {
             let days = metrics::CLIENT_CERTIFICATE_DAYS.with_label_values(&[&name]);
             days.set(left as f64 / DAY as f64);
         }
+
         for (path, until) in self.expiry_times() {
             let days = seconds_until(until) as f64 / DAY as f64;
             metrics::CERTIFICATE_DAYS
@@ -136,7 +141,9 @@ impl Tls {
 
     /// Warns about certificates that expire soon, and logs each step of a rotation, until `stop`.
     pub(crate) async fn watch(self, stop: CancellationToken) {
-        let (mut warned, mut clients, mut logged) = (HashMap::new(), HashMap::new(), None);
+        let mut warned = HashMap::new();
+        let mut clients = HashMap::new();
+        let mut logged = None;
         while !stop.is_cancelled() {
             let tls = self.clone();
             // Reload on a blocking thread: the files may have changed since the last handshake.
@@ -152,6 +159,7 @@ impl Tls {
                     warn_of(&path, left, due);
                 }
             }
+
             let before = std::mem::take(&mut clients);
             for (name, left) in self.expiring_clients() {
                 if before.get(&name) != Some(&warning(left)) {
@@ -163,6 +171,7 @@ impl Tls {
                 }
                 clients.insert(name, warning(left));
             }
+
             let before = std::mem::replace(&mut logged, self.generations());
             match logged.as_ref().filter(|_| logged != before) {
                 Some(generations) if generations.contains(',') => warn!(
@@ -172,6 +181,7 @@ impl Tls {
                 Some(generations) => info!(generations, "loaded the cluster key"),
                 None => {}
             }
+
             tokio::select! {
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
                 () = stop.cancelled() => {}
@@ -224,6 +234,7 @@ impl Side {
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
             ));
         }
+
         for url in urls.iter().filter(|url| !url.is_secure()) {
             let url = url.to_string();
             if !side.options.is_empty() {
@@ -250,6 +261,7 @@ impl Side {
                 "TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url {url} with HTTPS scheme"
             ));
         }
+
         for url in urls.iter().filter(|url| !url.is_secure()) {
             let url = url.to_string();
             if !side.options.is_empty() {
@@ -278,6 +290,7 @@ impl Side {
     ) -> Result<Side, Reason> {
         let mut options = given.clone();
         options.settings = config.tls_policy.settings()?;
+
         let secure = urls.iter().filter(|url| url.is_secure());
         let hosts: Vec<String> = secure.map(|url| url.host().to_string()).collect();
         if auto_tls && !options.is_empty() {
@@ -294,6 +307,7 @@ impl Side {
             // With auto TLS, do not verify certificates, because those of the other members are self-signed too.
             options.skip_verify = true;
         }
+
         if !options.is_empty() {
             info!(
                 "tls-info" = %options,

@@ -59,12 +59,15 @@ impl Parent {
     fn read(headers: &HeaderMap) -> Option<Parent> {
         let text = headers.get("traceparent")?.to_str().ok()?;
         let mut parts = text.splitn(5, '-');
-        let (version, trace, span, flags) =
-            (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
-        let later = parts.next().is_some() || flags.len() != 2;
-        if version == "ff" || version == "00" && later {
+        let version = parts.next()?;
+        let trace = parts.next()?;
+        let span = parts.next()?;
+        let flags = parts.next()?;
+        let is_extended = parts.next().is_some() || flags.len() != 2;
+        if version == "ff" || version == "00" && is_extended {
             return None;
         }
+
         let [version] = hex::<1>(version)?;
         let [flags] = hex::<1>(flags.get(..2)?)?;
         let parent = Parent {
@@ -72,8 +75,9 @@ impl Parent {
             span: hex(span)?,
             sampled: flags & 1 == 1,
         };
-        let whole = parent.trace != [0; 16] && parent.span != [0; 8];
-        (version < u8::MAX && whole).then_some(parent)
+
+        let has_ids = parent.trace != [0; 16] && parent.span != [0; 8];
+        (version < u8::MAX && has_ids).then_some(parent)
     }
 }
 
@@ -81,6 +85,7 @@ fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     if text.len() != 2 * N || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
         return None;
     }
+
     let mut bytes = [0; N];
     for (byte, at) in bytes.iter_mut().zip((0..).step_by(2)) {
         *byte = u8::from_str_radix(&text[at..at + 2], 16).ok()?;
@@ -109,6 +114,7 @@ impl Traces {
         if !chosen {
             return None;
         }
+
         let trace = parent.as_ref().map(|parent| parent.trace);
         let trace = trace.unwrap_or_else(|| fastrand::u128(1..).to_be_bytes());
         let path = method.path().trim_start_matches('/');
@@ -126,6 +132,7 @@ impl Traces {
             ],
             ..Span::default()
         };
+
         let spans = self.spans.clone();
         Some(Box::new(OpenSpan { span, spans }))
     }
@@ -137,6 +144,7 @@ impl OpenSpan {
         let code = code as i32;
         let attribute = Attribute::int("rpc.grpc.status_code", code.into());
         self.span.attributes.push(attribute);
+
         // OpenTelemetry marks a server span as failed only for codes that indicate a server error.
         let server_errors = [
             Code::Unknown,
@@ -150,6 +158,7 @@ impl OpenSpan {
             message: Code::from(code).description().to_string(),
             code: SpanStatus::ERROR,
         });
+
         // The span is dropped if the queue is full.
         let _ = self.spans.try_send(self.span);
     }
@@ -171,12 +180,14 @@ async fn export(flags: FlagValues, mut waiting: mpsc::Receiver<Span>, stop: Canc
             return warn!(error = %error, "cannot connect to the trace collector; no traces are exported until the next start");
         }
     };
+
     let mut last_warning: Option<Instant> = None;
     while let Some(spans) = batch(&mut waiting, &stop).await {
         let count = spans.len();
         let Err(error) = client.export(&envelope(&flags, spans)).await else {
             continue;
         };
+
         if last_warning.is_none_or(|last_warning| last_warning.elapsed() > WARN_INTERVAL) {
             last_warning = Some(Instant::now());
             warn!(
@@ -196,6 +207,7 @@ async fn batch(waiting: &mut mpsc::Receiver<Span>, stop: &CancellationToken) -> 
         first = waiting.recv() => first?,
         () = stop.cancelled() => return None,
     };
+
     let mut spans = vec![first];
     let full = async {
         while spans.len() < MAX_BATCH_SPANS {
@@ -222,6 +234,7 @@ fn envelope(flags: &FlagValues, spans: Vec<Span>) -> Export {
     if !instance.is_empty() {
         attributes.push(Attribute::text("service.instance.id", instance));
     }
+
     let scope = Scope {
         name: "kv".to_string(),
         version: env!("CARGO_PKG_VERSION").to_string(),

@@ -90,6 +90,7 @@ pub(crate) async fn run(
     signals: &mut Signals,
 ) -> Result<ShutdownCause, Fault> {
     let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
+
     let file = config.data_dir.join("proxy").join("cluster");
     let mut peers = known_peers(&file).map_err(Fault::WrongFiles)?;
     if peers.is_empty() {
@@ -106,6 +107,7 @@ pub(crate) async fn run(
         let members = members.members().map_err(Fault::Misconfigured)?;
         peers = members.values().flatten().cloned().collect();
     }
+
     let mut client_tls = if config.client_tls.is_empty() {
         config.peer_tls.clone()
     } else {
@@ -117,6 +119,7 @@ pub(crate) async fn run(
         dialer: Dialer::new(client_tls),
         flags: config.flags.clone(),
     });
+
     let bound = Bound::bind_all(&config.listen_client, config.reuse_port);
     let stop = CancellationToken::new();
     let mut listeners = task::Set::default();
@@ -132,16 +135,19 @@ pub(crate) async fn run(
         let serve = kv_net::serve(bound, proxy.clone(), settings, stop.clone());
         listeners.spawn("client listener", serve);
     }
+
     let _memory = task::spawn(
         "memory",
         kv_overload::enforce(Threads::current(), |_| 0, || 0),
     );
     notify_init();
+
     let refresh = refresh(&proxy, &tls.dialer, peers, &file);
     let ending = tokio::select! {
         ending = signals.next() => ending,
         () = refresh => unreachable!("the refresh loop never returns"),
     };
+
     info!(signal = ending.name(), "received signal; shutting down");
     stop.cancel();
     // Without a timeout, an open watch would block the shutdown forever.
@@ -158,6 +164,7 @@ fn known_peers(file: &Path) -> Result<Vec<Url>, String> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(format!("{}: {error}", file.display())),
     };
+
     let damaged = |error| format!("{}: {error}", file.display());
     let value: Value = serde_json::from_slice(&text).map_err(damaged)?;
     Ok(urls(&value["PeerURLs"]))
@@ -192,6 +199,7 @@ async fn refresh(proxy: &Proxy, dialer: &Dialer, mut peers: Vec<Url>, file: &Pat
             }
             proxy.set_endpoints(endpoints);
         }
+
         let pause = if proxy.endpoints.lock().is_empty() {
             MIN_REFRESH_INTERVAL
         } else {
@@ -209,6 +217,7 @@ async fn fetch_members(dialer: &Dialer, peers: &[Url]) -> Option<(Vec<Url>, Vec<
             .ok()
             .and_then(|page| serde_json::from_slice::<Value>(&page.body).ok());
         let members = members.as_ref().and_then(Value::as_array);
+
         let all = |name: &str| -> Vec<Url> {
             let members = members.into_iter().flatten();
             let mut all: Vec<Url> = members.flat_map(|member| urls(&member[name])).collect();
@@ -275,6 +284,7 @@ impl Proxy {
         if known.eq(&urls) {
             return;
         }
+
         let new = urls.into_iter().map(|url| Endpoint {
             url,
             failed_until: None,
@@ -310,17 +320,20 @@ impl Proxy {
             let text = "httpproxy: zero endpoints currently available";
             return error_response(StatusCode::SERVICE_UNAVAILABLE, text);
         }
+
         let (mut head, body) = request.into_parts();
         // Buffer the body, because it may have to be sent to another member.
         let Some(body) = remote.read(body, MAX_FORM_BYTES).await else {
             let text = "httpproxy: failed to read request body";
             return error_response(StatusCode::INTERNAL_SERVER_ERROR, text);
         };
+
         remove_hop_headers(&mut head.headers);
         add_forwarded_for(&mut head.headers, &remote.address);
         // Mark the request as forwarded. Otherwise members would authenticate it by the proxy's certificate.
         let mark = HeaderValue::from_static("");
         head.headers.insert(VIA_GATEWAY, mark);
+
         match self.send_to_any(&ordered, &head, &body).await {
             Ok(response) => pass_back(response),
             Err(asked) => {
@@ -343,6 +356,7 @@ impl Proxy {
             let request = request.body(Full::new(body.clone()));
             let Ok(mut request) = request else { break };
             *request.headers_mut() = head.headers.clone();
+
             let mut may_have_arrived = false;
             let target = url.target();
             match self.send(&target, request, &mut may_have_arrived).await {
@@ -352,6 +366,7 @@ impl Proxy {
                     self.mark_failed(url);
                 }
             }
+
             // The member may have applied the write, so a retry could apply it twice.
             if may_have_arrived && !head.method.is_safe() {
                 return Err(before + 1);
@@ -370,6 +385,7 @@ impl Proxy {
         let connect = self.dialer.connect(to, false);
         let stream = tokio::time::timeout(self.flags.proxy_dial_timeout, connect);
         let stream = stream.await??;
+
         *may_have_arrived = true;
         let answer = Dialer::send_on(stream, request);
         if self.flags.proxy_read_timeout.is_zero() {

@@ -91,14 +91,17 @@ impl Call {
         message: &[u8],
         request: &mut Charge,
     ) -> Result<(), ApiError> {
-        let (user, rules) = (self.who.name(), &self.member.config.priorities);
+        let user = self.who.name();
+        let rules = &self.member.config.priorities;
         let certificate = self.remote.common_name.as_deref();
         let priority = rules.of(user, certificate, Some(method), message);
+
         let account = self.remote.enter(user, priority);
         account.flow().note_call();
         if !Arc::ptr_eq(&account, self.account()) {
             self.memory = account.charge(Kind::Responses);
         }
+
         let bytes = request.bytes();
         *request = account.charge(Kind::Requests);
         request.resize(bytes)
@@ -154,7 +157,8 @@ impl Call {
         cost: u64,
         command: impl Fn() -> Command,
     ) -> impl Future<Output = Result<(), Error>> {
-        let (store, quota) = (&self.member.store, self.member.config.quota.limit());
+        let store = &self.member.store;
+        let quota = self.member.config.quota.limit();
         store.check_space(&self.who, cost, quota, command)
     }
 }
@@ -212,12 +216,14 @@ impl Member {
     ) -> Result<Who, Error> {
         use Method::*;
         let who = self.authorize_v3(method, credentials).await?;
+
         // Snapshots and new members get the v2 keys. A client that enables v3 authentication can get them as its root.
         // Their hash could confirm a guess.
-        if matches!(
+        let reveals_v2_keys = matches!(
             method,
             Snapshot | Hash | MemberAdd | MemberUpdate | AuthEnable | Follow
-        ) {
+        );
+        if reveals_v2_keys {
             Box::pin(self.allow_v2_keys(method, credentials, &who)).await?;
         }
         Ok(who)
@@ -247,6 +253,7 @@ impl Member {
         if method.access() == Access::RootUpToDate {
             Box::pin(self.update_permissions(method)).await?;
         }
+
         // Logins and health checks also work with an invalid token.
         let is_open = matches!(
             method,
@@ -255,6 +262,7 @@ impl Member {
         if is_open || !self.store.needs_user(credentials.token()) {
             return Ok(Who::Anonymous);
         }
+
         let who = Box::pin(self.identify(credentials)).await?;
         match method.access() {
             Access::Anyone | Access::PerRequest => {}
@@ -278,6 +286,7 @@ impl Member {
                 Err(_) => break Err(ApiError::NoLeader.into()),
             }
         };
+
         if updated.is_ok() || self.node.has_leader() {
             return updated;
         }
@@ -293,10 +302,12 @@ impl Member {
         if !self.store.needs_user(credentials.token()) {
             return Ok(Who::Anonymous);
         }
+
         let Some(token) = credentials.token() else {
             let name = credentials.certificate();
             return Ok(name.map_or(Who::Anonymous, |name| Who::user(name, EVERY_REVISION)));
         };
+
         let known = match &self.logins.tokens {
             Tokens::Off => None,
             Tokens::Simple => self.store.bearer(token).await?,
@@ -314,6 +325,7 @@ impl Member {
                 }
             }
         };
+
         // While authentication is disabled, an unknown token is not an error: the client is anonymous.
         let anonymous = || (!self.store.is_auth_enabled()).then_some(Who::Anonymous);
         Ok(known.or_else(anonymous).ok_or(ApiError::InvalidAuthToken)?)

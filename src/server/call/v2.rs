@@ -60,6 +60,7 @@ pub(crate) fn find_user(member: &Member, name: &str) -> Option<User> {
     if !is_name(name) {
         return None;
     }
+
     let text = read(member, &file(USERS, name))?;
     let mut user: User = serde_json::from_str(&text).ok()?;
     if name == ROOT {
@@ -141,17 +142,21 @@ impl Login {
                     is_real,
                     ..Secret::default()
                 };
+
                 let passwords = &member.logins.passwords;
                 let checked = passwords
                     .check(&self.client, password.clone(), secret)
                     .await;
+
                 // The check can wait for a long time. The user may have been changed or deleted meanwhile.
                 let user = find_user(member, user).filter(|user| user.password == hash);
                 user.filter(|_| checked)?
             }
         };
+
         if let Some(remote) = &self.remote {
-            let (rules, certificate) = (&member.config.priorities, remote.common_name.as_deref());
+            let rules = &member.config.priorities;
+            let certificate = remote.common_name.as_deref();
             remote.enter(&user.user, rules.of(&user.user, certificate, None, &[]));
         }
         Some(user.roles.unwrap_or_default())

@@ -126,26 +126,27 @@ pub(crate) async fn authenticate(
     call: &Call,
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse> {
-    let (member, AuthenticateRequest { name, password }) = (&call.member, request);
+    let member = &call.member;
+    let AuthenticateRequest { name, password } = request;
     let password = passwords::significant(password);
+
     let token = loop {
         let query = |machine: &Machine| machine.auth.secret(&name);
         let secret = member.node.query(query).await??;
-        let (revision, client) = (secret.revision, call.account());
-        if !member
-            .logins
-            .passwords
-            .check(client, password.clone(), secret)
-            .await
-        {
+        let revision = secret.revision;
+        let client = call.account();
+        let passwords = &member.logins.passwords;
+        if !passwords.check(client, password.clone(), secret).await {
             return Err(ApiError::AuthFailed.into());
         }
+
         match issue_token(call, name.clone(), revision).await {
             // The password was changed while it was verified: verify it again.
             Err(Error::Api(ApiError::AuthOldRevision)) => {}
             token => break token?,
         }
     };
+
     let header = Some(member.header());
     Ok(AuthenticateResponse { header, token })
 }
@@ -154,7 +155,8 @@ async fn issue_token(call: &Call, name: String, revision: u64) -> Result<String,
     match &call.member.logins.tokens {
         Tokens::Off => Err(ApiError::AuthFailed.into()),
         Tokens::Signed(jwt) => {
-            let (now, client) = (call.member.node.clock().wall_ms(), call.account());
+            let now = call.member.node.clock().wall_ms();
+            let client = call.account();
             jwt.run(client, move |jwt| jwt.sign(&name, revision, now))
                 .await
         }

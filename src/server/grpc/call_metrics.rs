@@ -51,13 +51,16 @@ struct Counters {
 
 impl Counters {
     fn new(method: Method) -> Counters {
-        let (shape, service, name) = (label(method.shape()), method.service(), method.name());
+        let shape = label(method.shape());
+        let service = method.service();
+        let name = method.name();
         let labels = [shape, service, name];
         let handled = CODE_NAMES
             .iter()
             .map(|code| metrics::GRPC_HANDLED.with_label_values(&[shape, service, name, code]));
         let duration =
             |kind, success| metrics::REQUEST_DURATION.with_label_values(&[kind, success]);
+
         Counters {
             started: metrics::GRPC_STARTED.with_label_values(&labels),
             received: metrics::GRPC_RECEIVED.with_label_values(&labels),
@@ -107,10 +110,12 @@ impl Prefixes {
                 self.rest -= take;
                 continue;
             }
+
             let take = (self.prefix.len() - self.seen).min(data.len());
             self.prefix[self.seen..self.seen + take].copy_from_slice(&data[..take]);
             data.advance(take);
             self.seen += take;
+
             if self.seen == self.prefix.len() {
                 let [_, length @ ..] = self.prefix;
                 self.rest = u32::from_be_bytes(length) as usize;
@@ -138,6 +143,7 @@ pub(crate) fn note_version(headers: &HeaderMap, unary: bool) -> Result<(), ApiEr
     let given = headers.get(head::API_VERSION);
     let version = given.map_or(Ok("unknown"), |value| str::from_utf8(value.as_bytes()));
     let version = version.map_err(|_| ApiError::InvalidClientAPIVersion)?;
+
     let kind = if unary { "unary" } else { "stream" };
     metrics::CLIENT_REQUESTS
         .with_label_values(&[kind, version_label(version)])
@@ -179,7 +185,9 @@ pub(crate) fn log_stats(
     if !is_slow && !tracing::enabled!(tracing::Level::DEBUG) {
         return;
     }
-    let (sizes, began) = (sizes(), jiff::Timestamp::now() - took);
+
+    let sizes = sizes();
+    let began = jiff::Timestamp::now() - took;
     macro_rules! log {
         ($level:ident) => {
             $level!(
@@ -196,6 +204,7 @@ pub(crate) fn log_stats(
             )
         };
     }
+
     if is_slow { log!(warn) } else { log!(debug) }
 }
 
@@ -223,6 +232,7 @@ pub(crate) fn note_range(
     metrics::RANGE_DURATION
         .with_label_values(&[success])
         .observe(took.as_secs_f64());
+
     if took > member.config.warn_apply {
         metrics::SLOW_APPLIES.inc();
         warn!(
@@ -266,12 +276,15 @@ impl CallMetrics {
         if std::mem::replace(&mut self.ended, true) {
             return;
         }
+
         if let Some(span) = self.span.take() {
             span.end(code);
         }
+
         let method = self.method;
         let counters = Counters::of(method);
         counters.handled[code as usize].inc();
+
         let elapsed = self.start.elapsed().as_secs_f64();
         if let Some(durations) = &counters.duration {
             durations[usize::from(code == Code::Ok)].observe(elapsed);
@@ -282,6 +295,7 @@ impl CallMetrics {
                 .with_label_values(&labels)
                 .observe(elapsed);
         }
+
         if method.shape() == Shape::Bidirectional && !matches!(code, Code::Ok | Code::Unavailable) {
             let api = if method == Method::Watch {
                 "watch"
@@ -400,11 +414,13 @@ impl http_body::Body for CountedResponse {
         let Some(inner) = &mut this.inner else {
             return Poll::Ready(None);
         };
+
         if let Some(cut) = &mut this.cut
             && let Poll::Ready(status) = cut.as_mut().poll(cx)
         {
             return Poll::Ready(this.finish(&status));
         }
+
         let frame = match std::task::ready!(Pin::new(inner).poll_frame(cx)) {
             Some(Ok(frame)) => frame,
             Some(Err(status)) => return Poll::Ready(this.finish(&status)),
@@ -413,6 +429,7 @@ impl http_body::Body for CountedResponse {
                 return Poll::Ready(None);
             }
         };
+
         if let Some(data) = frame.data_ref() {
             let method = this.call.method;
             data.each(&mut |piece| {
@@ -420,6 +437,7 @@ impl http_body::Body for CountedResponse {
                     .scan(piece, |length| note_sent(method, length));
             });
         }
+
         if let Some(trailers) = frame.trailers_ref() {
             let code = Status::from_header_map(trailers).map_or(Code::Ok, |status| status.code());
             this.call.end(code);

@@ -39,6 +39,7 @@ fn members(call: &Call) -> Vec<Member> {
 /// Changes the membership and returns the new member list. The permission is checked only here, not at apply.
 async fn change(call: &Call, change: Change, new_id: u64) -> Result<Vec<Member>> {
     call.member.store.require_root(&call.who).await?;
+
     let removed = match &change {
         Change::Remove(request) => Some(request.id),
         _ => None,
@@ -49,6 +50,7 @@ async fn change(call: &Call, change: Change, new_id: u64) -> Result<Vec<Member>>
         ..MemberChange::default()
     };
     call.member.node.change_members(change).await?;
+
     let mut members = members(call);
     // A member that has removed itself is still in its own member list, so filter it out.
     members.retain(|member| Some(member.id) != removed);
@@ -58,9 +60,11 @@ async fn change(call: &Call, change: Change, new_id: u64) -> Result<Vec<Member>>
 pub(crate) async fn add(call: &Call, mut request: MemberAddRequest) -> Result<MemberAddResponse> {
     check_urls(&request.peer_urls)?;
     trim(&mut request.peer_urls);
+
     let seconds = call.member.node.clock().wall_ms() / 1000;
     let id = cluster::added_member_id(&request.peer_urls, seconds);
     let members = change(call, Change::Add(request), id).await?;
+
     Ok(MemberAddResponse {
         header: Some(call.member.header_at(0)),
         member: members.iter().find(|member| member.id == id).cloned(),
@@ -86,6 +90,7 @@ pub(crate) async fn update(
         call.member.node.cluster().check_member(request.id)?;
         return Err(invalid.into());
     }
+
     let members = change(call, Change::Update(request), 0).await?;
     let header = Some(call.member.header_at(0));
     Ok(MemberUpdateResponse { header, members })
@@ -113,6 +118,7 @@ pub(crate) async fn promote(
             .inc();
     })?;
     metrics::LEARNER_PROMOTE_SUCCESSES.inc();
+
     let header = Some(call.member.header_at(0));
     Ok(MemberPromoteResponse { header, members })
 }

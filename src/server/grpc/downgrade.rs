@@ -16,7 +16,9 @@ pub(crate) async fn downgrade(
 ) -> Result<DowngradeResponse> {
     call.member.node.read_index().await?;
     let cluster = call.member.node.cluster();
-    let (current, active) = (cluster.version().to_string(), cluster.downgrade().enabled);
+    let current = cluster.version().to_string();
+    let active = cluster.downgrade().enabled;
+
     let action = DowngradeAction::try_from(request.action);
     let target = downgrade_target(&request.version, &current, active);
     let job = match action.map_err(|_| Unlisted::UnknownDowngradeAction)? {
@@ -27,9 +29,11 @@ pub(crate) async fn downgrade(
         // As in etcd, cancelling a downgrade also succeeds if none is in progress.
         DowngradeAction::Cancel => active.then(DowngradeInfoSetRequest::default),
     };
+
     if let Some(job) = job {
         call.submit(Command::DowngradeInfoSet(job)).await?;
     }
+
     Ok(DowngradeResponse {
         header: Some(call.member.header()),
         version: version::read(&current)
@@ -42,9 +46,9 @@ fn parse_target(version: &str) -> Option<(u64, u64)> {
     let plain = version.split(['-', '+']).next()?;
     let parts: Vec<&str> = plain.splitn(4, '.').collect();
     let suffixed = plain.len() < version.len();
-    let good = matches!((parts.len(), suffixed), (2, false) | (3, _));
+    let has_valid_shape = matches!((parts.len(), suffixed), (2, false) | (3, _));
     let numeric = |part: &&str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
-    (good && parts.iter().all(numeric))
+    (has_valid_shape && parts.iter().all(numeric))
         .then(|| version::read(plain))
         .flatten()
 }

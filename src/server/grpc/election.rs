@@ -33,6 +33,7 @@ pub(crate) async fn campaign(call: &Call, request: CampaignRequest) -> Result<Ca
 pub(crate) async fn proclaim(call: &Call, request: ProclaimRequest) -> Result<ProclaimResponse> {
     let client = LocalClient::new(call);
     let leader = request.leader.ok_or(Unlisted::ElectionLeaderMissing)?;
+
     let put = PutRequest {
         key: leader.key,
         value: request.value,
@@ -43,6 +44,7 @@ pub(crate) async fn proclaim(call: &Call, request: ProclaimRequest) -> Result<Pr
     let response = client
         .txn(put_if(put, TargetUnion::CreateRevision(leader.rev)))
         .await?;
+
     let header = response.header;
     if response.succeeded {
         Ok(ProclaimResponse { header })

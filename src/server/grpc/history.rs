@@ -6,7 +6,8 @@ use super::Result;
 use crate::call::Call;
 
 pub(crate) async fn origins(call: &Call, request: OriginsRequest) -> Result<OriginsResponse> {
-    let (member, client) = (&call.member, call.account());
+    let member = &call.member;
+    let client = call.account();
     let found = member.store.origins(&call.who, &request.changes, client);
     let (origins, revision) = found.await?;
     let header = Some(member.header_at(revision));
@@ -17,7 +18,8 @@ pub(crate) async fn revision_at(
     call: &Call,
     request: RevisionAtRequest,
 ) -> Result<RevisionAtResponse> {
-    let (member, client) = (&call.member, call.account());
+    let member = &call.member;
+    let client = call.account();
     let moment = member.store.moment(&call.who, request.wall_time_ms, client);
     let moment = moment.await?;
     Ok(RevisionAtResponse {

@@ -42,9 +42,11 @@ pub(crate) fn check(call: &Call, method: Method, message: &[u8]) -> Result<()> {
 pub(crate) async fn range(call: &mut Call, request: RangeRequest) -> Result<Encoded> {
     let start = Instant::now();
     let found = read(call, &request).await?;
-    let (header, count) = (call.member.header_at(found.revision()), found.count());
+    let header = call.member.header_at(found.revision());
+    let count = found.count();
     let encode = move || found.into_encoded(&header);
     let response = convert(call.account(), call.memory.is_large(), encode).await;
+
     log_stats(call, Method::Range, start, || Sizes {
         requests: 0,
         request_bytes: request.encoded_len(),
@@ -61,6 +63,7 @@ async fn read(call: &mut Call, request: &RangeRequest) -> Result<Found, Error> {
         return Err(ApiError::NotSupportedForLearner.into());
     }
     mvcc::check_range(request)?;
+
     let observe = |took, count| note_range(member, request, took, count);
     member
         .store
@@ -73,6 +76,7 @@ pub(crate) async fn range_stream(
     request: RangeRequest,
 ) -> Result<impl Stream<Item = Result<(Encoded, Charge)>>> {
     mvcc::check_stream(&request)?;
+
     // RangeStream sends its chunks in key order. So with another sort target, or with a negative limit, etcd sends the
     // whole result in a single message.
     if request.sort_target() != SortTarget::Key || request.limit < 0 {
@@ -82,11 +86,13 @@ pub(crate) async fn range_stream(
         let whole = convert(call.account(), call.memory.is_large(), encode).await;
         return Ok(stream::iter([Ok((whole, call.memory))]).left_stream());
     }
+
     let member = call.member;
     let chunks = member
         .store
         .range_stream(&call.who, &request, call.memory)
         .await?;
+
     let chunks = stream::try_unfold((member, Some(chunks)), |(member, chunks)| async move {
         let Some(chunks) = chunks else {
             return Ok(None);
@@ -99,11 +105,15 @@ pub(crate) async fn range_stream(
 
 pub(crate) async fn put(call: &mut Call, request: PutRequest) -> Result<PutResponse> {
     let start = Instant::now();
-    let (cost, command) = (mvcc::put_cost(&request), || Command::Put(request.clone()));
+    let cost = mvcc::put_cost(&request);
+    let command = || Command::Put(request.clone());
     call.check_space(cost, command).await?;
     mvcc::check_put(&request)?;
-    let (key, value_bytes) = (request.key.clone(), request.value.len());
+
+    let key = request.key.clone();
+    let value_bytes = request.value.len();
     let response = expect_reply!(call.submit(Command::Put(request)).await?, Put);
+
     log_stats(call, Method::Put, start, || Sizes {
         requests: 1,
         request_bytes: key.len() + value_bytes,
@@ -120,9 +130,12 @@ pub(crate) async fn delete_range(
 ) -> Result<DeleteRangeResponse> {
     let start = Instant::now();
     mvcc::check_delete(&request)?;
-    let (key, request_bytes) = (request.key.clone(), request.encoded_len());
+
+    let key = request.key.clone();
+    let request_bytes = request.encoded_len();
     let reply = call.submit(Command::DeleteRange(request)).await?;
     let response = expect_reply!(reply, DeleteRange);
+
     log_stats(call, Method::DeleteRange, start, || Sizes {
         requests: 0,
         request_bytes,
@@ -135,20 +148,25 @@ pub(crate) async fn delete_range(
 
 pub(crate) async fn txn(call: &mut Call, request: TxnRequest) -> Result<TxnResponse> {
     let start = Instant::now();
-    let (cost, command) = (mvcc::txn::cost(&request), || Command::Txn(request.clone()));
+    let cost = mvcc::txn::cost(&request);
+    let command = || Command::Txn(request.clone());
     call.check_space(cost, command).await?;
     mvcc::txn::check(&request, call.member.config.max_txn_ops)?;
+
     let compares = request.compare.len();
-    let (successes, failures) = (request.success.len(), request.failure.len());
+    let successes = request.success.len();
+    let failures = request.failure.len();
     let response = if mvcc::txn::is_read_only(&request) {
         let _decoded = call
             .account()
             .try_charge(Kind::Requests, request.allocated_bytes())?;
-        let (store, memory) = (&call.member.store, &mut call.memory);
+        let store = &call.member.store;
+        let memory = &mut call.memory;
         store.read_txn(&call.who, &request, memory).await?
     } else {
         expect_reply!(call.submit(Command::Txn(request)).await?, Txn)
     };
+
     log_stats(call, Method::Txn, start, || Sizes {
         requests: (successes + failures) as i64,
         request_bytes: 0,
@@ -172,14 +190,17 @@ pub(crate) async fn compact(
         let check = |machine: &Machine| machine.check_access(&call.who, &command);
         member.store.read(check).await?;
     }
+
     let Some(revision) = keep_history::limit(member, request.revision).await? else {
         let header = Some(member.header());
         return Ok(CompactionResponse { header });
     };
+
     let is_lowered = revision < request.revision;
     request.revision = revision;
     let reply = call.submit(Command::Compaction(request)).await;
     let member = &call.member;
+
     let revision = match &reply {
         Ok(_) => Some(request.revision),
         // If the revision is already compacted, the request fails. With `physical`, it first waits until the compacted
@@ -191,6 +212,7 @@ pub(crate) async fn compact(
         let client = call.account();
         member.admin.wait_for_compaction(client, revision).await?;
     }
+
     match reply {
         // `--keep-history` lowered the revision, and another compaction has already reached it. Report success, because
         // the revision that the client requested is not compacted yet.

@@ -41,6 +41,7 @@ pub(crate) async fn grant(
         let command = Command::LeaseGrant(LeaseGrantRequest { id, ..request });
         call.check_space(command::cost(&command), || command.clone())
             .await?;
+
         match call.submit(command).await {
             // The generated ID is in use, so take the next one.
             Err(Error::Api(ApiError::LeaseExist)) if request.id == 0 => {}
@@ -61,7 +62,8 @@ pub(crate) async fn time_to_live(
     call: &mut Call,
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse> {
-    let (store, memory) = (&call.member.store, &mut call.memory);
+    let store = &call.member.store;
+    let memory = &mut call.memory;
     Ok(store.time_to_live(&call.who, request, memory).await?)
 }
 
@@ -72,12 +74,15 @@ pub(crate) async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<Lease
         memory,
         ..
     } = call;
+
     // Check the user first, because an anonymous client must not reserve memory.
     member.store.allow_user(who).await?;
+
     let count = member.node.machine().lessor.len();
     if memory.reserve(count * LISTED_BYTES, 0).is_err() {
         memory.retry().await?;
     }
+
     // A list that is sorted on this thread takes about as long as a step of a range read.
     memory.account().next_step().await;
     let (leases, revision) = member.store.leases(who)?;
@@ -96,8 +101,10 @@ pub(crate) fn keep_alive(call: Call, requests: Inbound<Received>) -> Messages {
         call,
         who: OnceLock::new(),
     });
+
     let renew = move |id| {
-        let (renewals, remote) = (renewals.clone(), renewals.call.remote.clone());
+        let renewals = renewals.clone();
+        let remote = renewals.call.remote.clone();
         let mut renewal =
             boxed(async move { renewals.renew(LeaseId(id)).await.map_err(Status::from) });
         async move {
@@ -106,18 +113,21 @@ pub(crate) fn keep_alive(call: Call, requests: Inbound<Received>) -> Messages {
             if let Some(response) = renewal.as_mut().now_or_never() {
                 return response;
             }
+
             // Wait in a separate task, because this stream is not polled while its client does not read. The renewal
             // would then keep its slot among the requests to the leader, which all clients share.
             let response = spawn("lease renewal", remote.in_turns(renewal)).await;
             response.unwrap_or_else(|_| Err(ApiError::Stopped.into()))
         }
     };
+
     // An error ends the stream, and cancels the renewals after it.
     let responses = renewals::in_order(
         renewals::ids(requests),
         account.charge(Kind::Requests),
         renew,
     );
+
     let encoder = ProstEncoder::<LeaseKeepAliveResponse>::default();
     let plain = SingleMessageCompressionOverride::default();
     let body = EncodeBody::new_server(encoder, responses, None, plain, None);
@@ -138,12 +148,14 @@ impl Renewals {
         let member = &self.call.member;
         let header = Some(member.header());
         let log = |error: &Error| audit::refusal(&self.call, Method::LeaseKeepAlive, error);
+
         let ttl = loop {
             let who = self.identify().await.inspect_err(log)?;
             if let Some(ttl) = member.store.renew(&who, id).await.inspect_err(log)? {
                 break ttl;
             }
         };
+
         Ok(LeaseKeepAliveResponse {
             header,
             id: id.0,
@@ -155,6 +167,7 @@ impl Renewals {
         if let Some(who) = self.who.get() {
             return Ok(who.clone());
         }
+
         let call = &self.call;
         let who = call.member.identify(&call.credentials).await?;
         Ok(match who.without_expiry() {

@@ -67,6 +67,7 @@ pub(crate) async fn acquire(
     let (sender, acquired) = oneshot::channel();
     let cancelled = CancellationToken::new();
     let _guard = cancelled.clone().drop_guard();
+
     // Run in a separate task, so that writes and clean-up finish even if the call is cancelled or the member stops.
     let lock = task::boxed(async move {
         let _charge = charge;
@@ -75,6 +76,7 @@ pub(crate) async fn acquire(
             Ok(lease) => lease,
             Err(status) => return drop(sender.send(Err(status))),
         };
+
         let attempt = Attempt {
             key: concurrency::key(&name, lease),
             client: &client,
@@ -86,6 +88,7 @@ pub(crate) async fn acquire(
         let outcome = attempt.run(&name, &value, &mut left).await;
         let has_failed = outcome.is_err();
         let _ = sender.send(outcome);
+
         if owns_lease && has_failed {
             let revoke = Command::LeaseRevoke(LeaseRevokeRequest { id: lease });
             let _ = client.call.clean_up(revoke).await;
@@ -95,6 +98,7 @@ pub(crate) async fn acquire(
             stop.run_until_cancelled(attempt.retry(delete)).await;
         }
     });
+
     let lock = call.remote.clone().in_turns(lock);
     call.member.streams.spawn("lock", lock);
     acquired
@@ -132,7 +136,8 @@ impl Attempt<'_> {
 
     /// Repeats a failed deletion. The client's lease may live for long, and its key would get the lock.
     async fn retry(&self, delete: TxnRequest) {
-        let (mut left, mut pause) = (Some(delete), FIRST_RETRY);
+        let mut left = Some(delete);
+        let mut pause = FIRST_RETRY;
         while let Some(delete) = left {
             tokio::time::sleep(pause).await;
             pause = LONGEST_RETRY.min(2 * pause);
@@ -152,17 +157,20 @@ impl Attempt<'_> {
         let who = call.who.clone().without_expiry();
         let checked = call.member.store.allow_write(&who, &self.key).await;
         checked.map_err(|error| without_code(error.into()))?;
+
         self.keys().at(&self.key).calls += 1;
         let mut outcome = match self.enqueue(name, value).await {
             Ok(Position::First(acquired)) => Ok(acquired),
             Ok(Position::Behind(turn, header)) => self.wait(turn, header).await,
             Err(status) => Err(status),
         };
+
         // If the client has cancelled the call, the call fails. Its key in the lock queue is deleted, unless another
         // call with the same lease still uses that key.
         if self.cancelled.is_cancelled() {
             outcome = Err(ApiError::Canceled.into());
         }
+
         let written = self.keys().leave(&self.key, outcome.as_ref().ok());
         if let Some(written) = written {
             let delete = delete_if(&self.key, TargetUnion::ModRevision(written));
@@ -183,10 +191,12 @@ impl Attempt<'_> {
                 let created = Succeeded::of(status).map(|succeeded| succeeded.0);
                 self.keys().note(&self.key, created);
             })?;
+
             let since = turn.revision();
             let first = line.first.as_ref();
             let is_first = first.is_none_or(|kv| kv.create_revision == since);
             let granted = self.keys().at(&self.key).granted == Some(since);
+
             // Ignore writes of other calls with the same lease. Otherwise only one of them would succeed in each round.
             let same_key = TargetUnion::CreateRevision(since);
             let written = match line.own {
@@ -200,6 +210,7 @@ impl Attempt<'_> {
                 },
             };
             self.keys().note(&self.key, written);
+
             let acquired = self.acquired(since, line.header, line.header);
             return Ok(if is_first {
                 Position::First(acquired)
@@ -225,6 +236,7 @@ impl Attempt<'_> {
             let target = TargetUnion::CreateRevision(kv.create_revision);
             request.compare.push(compare(&kv.key, target));
         }
+
         let response = self.client.txn(request).await?;
         let header = response.header.unwrap_or_default();
         Ok(response.succeeded.then_some(header))
@@ -246,6 +258,7 @@ impl Attempt<'_> {
                 error = self.client.call.member.node.stalls().stuck() => return Err(error.into()),
                 () = self.keep_alive() => RangeResponse::default(),
             };
+
             let kv = own.kvs.first().ok_or(Unlisted::SessionExpired)?;
             let is_safe = self.keys().at(&self.key).is_safe(kv);
             let unchanged = TargetUnion::ModRevision(kv.mod_revision);
@@ -334,6 +347,7 @@ pub(crate) fn without_code(status: Status) -> Status {
     if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) {
         return status;
     }
+
     let reason = status.message().into();
     let mut plain = Detailed::LockCallFailed { reason }.into();
     if let Some(succeeded) = Succeeded::of(&status) {
@@ -368,8 +382,10 @@ impl Calls for LocalClient {
     }
 
     async fn watch(&self, request: WatchCreateRequest) -> Result<LocalWatch, Status> {
-        let (member, account) = (&self.call.member, self.call.account().clone());
+        let member = &self.call.member;
+        let account = self.call.account().clone();
         let (requests, responses) = member.hub.open(self.events.clone(), account).await?;
+
         let now = member.store.revision();
         requests
             .create(request, Ok(self.call.who.clone().without_expiry()), now)
@@ -412,6 +428,7 @@ impl LocalWatch {
         let responses = &self.responses;
         let frames = poll_fn(|cx| responses.poll(cx, BATCH_BYTES)).await;
         let mut frames = frames.ok_or(ApiError::Stopped)??;
+
         for frame in &mut frames {
             // Locks and elections need only a deletion, or else the newest value. Decoding all events of a large
             // revision takes 10 ms, and thousands of observers can get it at once.
@@ -422,6 +439,7 @@ impl LocalWatch {
             let needed = deletion.or(events.last()).cloned();
             frame.events = needed.map_or(watch_frame::Events::None, watch_frame::Events::One);
         }
+
         for frame in frames {
             let mut encoded = Joined::default();
             frame.encode(&mut encoded);

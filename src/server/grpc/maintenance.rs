@@ -17,6 +17,7 @@ pub(crate) async fn alarm(call: &mut Call, request: AlarmRequest) -> Result<Alar
         let action = request.action;
         return Err(Detailed::AlarmActionOutOfRange { action }.into());
     }
+
     let reply = call.submit(Command::Alarm(request)).await?;
     Ok(expect_reply!(reply, Alarm))
 }
@@ -58,6 +59,7 @@ pub(crate) async fn move_leader(
     if !member.node.is_leader() {
         return Err(ApiError::NotLeader.into());
     }
+
     if request.target_id != member.identity().member_id {
         member.node.transfer_leader(request.target_id).await?;
     }

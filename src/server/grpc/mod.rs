@@ -81,12 +81,14 @@ impl Grpc {
             Ok(started) => started,
             Err(refusal) => return refusal,
         };
+
         let (parts, body) = request.into_parts();
         let headers = parts.headers;
         if method.shape() != Shape::Unary {
             // Box the future of a streaming call, so that it does not enlarge the future of a unary call.
             return Box::pin(self.stream(method, headers, body, timeout, &remote)).await;
         }
+
         match self.unary(method, headers, body, timeout, &remote).await {
             Ok((frame, encoding, charge)) => reply(frame, encoding, charge),
             Err(status) => refuse(&status),
@@ -106,10 +108,13 @@ impl Grpc {
         B: http_body::Body<Data = Bytes, Error: Into<Failure>> + Unpin,
     {
         let (mut metrics, mut call, mut charge) = self.begin(method, &headers, timeout, remote)?;
-        let (encoding, deadline) = (Encoding::of(&headers), call.deadline);
+        let encoding = Encoding::of(&headers);
+        let deadline = call.deadline;
         drop(headers);
+
         let answered = pin!(async {
-            let (encoding, mut limit) = (encoding?, self.0.config.max_receive_bytes());
+            let encoding = encoding?;
+            let mut limit = self.0.config.max_receive_bytes();
             if method == Method::Follow {
                 limit = limit.saturating_add(follow::EXTRA_REQUEST_BYTES);
             }
@@ -117,13 +122,16 @@ impl Grpc {
             // Drop the request body, so that no further data is buffered while the call waits.
             drop(body);
             call_metrics::note_received(method, message.len());
+
             let held = call.credentials.bytes() + message.len();
             charge.set(call_bytes(held));
             authorize(&mut call, method, &message, &mut charge).await?;
+
             let entry = audit::begin(&call, method, &message);
             let response = run(&mut call, method, message, &mut charge).await;
             audit::end(entry, &call, method, response.as_ref().err());
             let response = response?;
+
             let bytes = response.message().len();
             if bytes >= SMALL_BYTES {
                 charge = call.memory.take();
@@ -132,6 +140,7 @@ impl Grpc {
                     charge.reserve(bytes, bytes)?;
                 }
             }
+
             let (frame, charge) = match encoding {
                 Encoding::Identity => (message::seal(response, encoding)?, charge),
                 // Box the future of the compression, so that it does not enlarge the futures of uncompressed calls.
@@ -140,6 +149,7 @@ impl Grpc {
             call_metrics::note_sent(method, frame.len() - message::PREFIX);
             Ok((frame, encoding, charge))
         });
+
         let answered = until(deadline, answered).await;
         metrics.end(answered.as_ref().map_or_else(Status::code, |_| Code::Ok));
         answered
@@ -157,8 +167,10 @@ impl Grpc {
         let span = member.traces.as_ref();
         let span = span.and_then(|traces| traces.begin(method, headers));
         let mut metrics = CallMetrics::start(method, member.config.extensive_metrics, span);
+
         let deadline = timeout.map(|timeout| Instant::now() + timeout);
         let call = Call::new(member, remote, headers, deadline);
+
         let admit = || -> Result<Charge> {
             if member.node.is_learner() && !method.is_for_learners() {
                 return Err(ApiError::NotSupportedForLearner.into());
@@ -172,6 +184,7 @@ impl Grpc {
             }
             Ok(call.account().charge(Kind::Requests))
         };
+
         let charge = admit().inspect_err(|status| metrics.end(status.code()))?;
         Ok((metrics, call, charge))
     }
@@ -198,6 +211,7 @@ async fn run(
             encode(call, response)
         }};
     }
+
     match method {
         Method::Range => Box::pin(kv::range(call, decode(message)?)).await,
         Method::Put => {

@@ -58,6 +58,7 @@ pub(crate) async fn snapshot(
         "total-bytes" = remaining,
         "sending database snapshot to client"
     );
+
     let sender = Sender {
         call,
         snapshot,
@@ -99,11 +100,13 @@ impl Sender {
                 self.unsent = self.snapshot.read().await?;
             }
         }
+
         self.digest.update(&blob);
         self.remaining -= blob.len() as u64;
         if blob.is_empty() {
             blob = self.finish();
         }
+
         message::write(&SnapshotResponse {
             header: self.call.member.optional_header(),
             remaining_bytes: self.remaining,

@@ -43,16 +43,20 @@ impl Grpc {
             Ok(begun) => begun,
             Err(status) => return super::refuse(&status),
         };
+
         let cut = cut(&call, method, super::needs_leader(&headers));
-        let (encoding, deadline) = (Encoding::of(&headers), call.deadline);
+        let encoding = Encoding::of(&headers);
+        let deadline = call.deadline;
         let format = snapshot::Format::of(&call, &headers);
         drop(headers);
+
         let body = Received::new(body, method);
         let opened = {
             let opened =
                 pin!(async { open(call, method, body, encoding?, format, &mut charge).await });
             super::until(deadline, opened).await
         };
+
         let response = opened.unwrap_or_else(|status| {
             metrics.end(status.code());
             status.into_http()
@@ -69,10 +73,13 @@ fn cut(call: &Call, method: Method, needs_leader: bool) -> Option<EarlyEnd> {
     let is_endless = method.shape() == Shape::Bidirectional
         || matches!(method, Method::HealthWatch | Method::Observe);
     let is_watch = matches!(method, Method::Watch | Method::Observe);
-    let (member, deadline) = (call.member.clone(), call.deadline);
-    if !(is_endless || needs_leader || deadline.is_some()) {
+    let member = call.member.clone();
+    let deadline = call.deadline;
+    let can_end_early = is_endless || needs_leader || deadline.is_some();
+    if !can_end_early {
         return None;
     }
+
     Some(Box::pin(async move {
         let expired = async {
             tokio::time::sleep_until(deadline?).await;
@@ -108,9 +115,11 @@ async fn open(
         };
         return Ok(head::reply(Encoding::Identity).map(|()| responses));
     }
+
     // Receive the request before checking the permission, because the user may lose the permission during the wait.
     let message = message::receive(&mut body, encoding, limit, &call.remote).await?;
     drop(body);
+
     let held = call.credentials.bytes() + message.len();
     charge.set(call_bytes(held));
     match super::authorize(&mut call, method, &message, charge).await {
@@ -120,6 +129,7 @@ async fn open(
         }
         authorized => authorized?,
     }
+
     // Only an authorised client may reserve memory. After a wait for memory, check the permission again.
     if method == Method::Snapshot
         && !matches!(snapshot::reserve(&mut call).now_or_never(), Some(Ok(())))
@@ -127,12 +137,15 @@ async fn open(
         snapshot::reserve(&mut call).await?;
         call.authorize(method).await?;
     }
+
     let account = call.account().clone();
     let charged = move |encoded: Result<Encoded>| {
-        let (encoded, mut charge) = (encoded?, account.charge(Kind::Responses));
+        let encoded = encoded?;
+        let mut charge = account.charge(Kind::Responses);
         charge.set(encoded.message().len());
         Ok((encoded, charge))
     };
+
     Ok(match method {
         Method::RangeStream => {
             let client = call.fork();
@@ -145,7 +158,8 @@ async fn open(
             election::observe(call, decode(message)?).map(charged),
         ),
         Method::Snapshot => {
-            let (entry, client) = (audit::begin(&call, method, &message), call.fork());
+            let entry = audit::begin(&call, method, &message);
+            let client = call.fork();
             let chunks = snapshot::snapshot(call, decode(message)?, format).await;
             audit::end(entry, &client, method, chunks.as_ref().err());
             frames(Encoding::Identity, chunks?.map(charged))

@@ -42,9 +42,11 @@ const REQUESTS_AHEAD: usize = 1 << 17;
 type Arrived = (Result<Option<WatchRequest>, Status>, WatchArrival, Charge);
 
 pub(crate) async fn watch(call: Call, inbound: Inbound<Received>) -> Result<Messages, Status> {
-    let (member, account) = (call.member.clone(), call.account().clone());
+    let member = call.member.clone();
+    let account = call.account().clone();
     let opened = member.store.arrival();
     let (requests, responses) = member.hub.open(Some(account.clone()), account).await?;
+
     let remote = call.remote.clone();
     let arrivals = Arrivals::new(inbound, &member.store, call.account(), opened);
     let watching = Watching {
@@ -82,9 +84,11 @@ fn timed(outbox: &Outbox, responses: Vec<Frame>) -> Data {
         .map(|frame| frame.events.as_slice().len())
         .sum();
     let control = responses.iter().any(|frame| !frame.control.is_empty());
+
     let start = Instant::now();
     let data = outbox.encode(responses);
     let took = start.elapsed().as_secs_f64();
+
     match (events, control) {
         (0, true) => metrics::WATCH_CONTROL_DURATION.observe(took),
         (0, false) => metrics::WATCH_PROGRESS_DURATION.observe(took),
@@ -133,6 +137,7 @@ impl Watching {
                 if request.progress_notify && self.ticker.is_none() {
                     self.ticker = Some(jittered(self.call.member.config.progress_interval));
                 }
+
                 let prepared = async {
                     let now = match request.start_revision {
                         // Box the future that finds the start revision, so that the future of a stream stays small.
@@ -141,6 +146,7 @@ impl Watching {
                     };
                     (now, self.identify(&request).await)
                 };
+
                 // This can wait for a leader, or to verify a token. An ended stream must not keep waiting: its call is
                 // no longer charged, so a client could leave any number of such tasks behind.
                 let (now, identified) = tokio::select! {
@@ -148,6 +154,7 @@ impl Watching {
                     () = self.requests.ended() => return Ok(()),
                     prepared = prepared => prepared,
                 };
+
                 let who = match identified {
                     Ok(who) => Ok(who),
                     Err(Error::Api(error)) => {
@@ -217,6 +224,7 @@ impl Arrivals {
             let Poll::Ready(message) = pin!(next).poll(cx) else {
                 return;
             };
+
             let mut charge = self.account.charge(Kind::Requests);
             charge.set(size_of::<Arrived>());
             if let Ok(Some(request)) = &message
@@ -224,6 +232,7 @@ impl Arrivals {
             {
                 charge.set(size_of::<Arrived>() + request_bytes(create));
             }
+
             self.has_ended = !matches!(message, Ok(Some(_)));
             let arrival = arrival.unwrap_or_else(|| self.store.arrival());
             self.ahead.push_back((message, arrival, charge));

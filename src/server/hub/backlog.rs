@@ -78,7 +78,8 @@ impl Default for Backlog {
 impl Backlog {
     /// Adds an unsynced watcher. Returns false if it is already queued.
     pub(crate) fn insert(&mut self, id: usize, watcher: &Watcher) -> bool {
-        let (stream, outbox) = (watcher.stream, &watcher.outbox);
+        let stream = watcher.stream;
+        let outbox = &watcher.outbox;
         self.queues.entry(stream).or_insert_with(|| {
             self.order
                 .push(outbox.account().clone(), (stream, Instant::now()));
@@ -130,6 +131,7 @@ impl Backlog {
         while let Ok(stream) = self.resumed.try_recv() {
             self.enqueue(stream, 0);
         }
+
         while let Some((account, (stream, since))) = self.order.pop() {
             let queue = self.queues.get(&stream);
             let Some((queue, position)) = queue.zip(queue.and_then(|queue| queue.position(stream)))
@@ -137,10 +139,9 @@ impl Backlog {
                 self.close(stream);
                 continue;
             };
-            if queue
-                .outbox
-                .is_ready(Arc::new(Resume(stream, self.resume.clone())).into())
-            {
+
+            let resume = Arc::new(Resume(stream, self.resume.clone()));
+            if queue.outbox.is_ready(resume.into()) {
                 account.flow().note_wait(since.elapsed());
                 self.selected = position;
                 return Some((position.0, queue.outbox.clone()));
@@ -163,6 +164,7 @@ impl Backlog {
                 .next()?;
             (next < to).then_some((stream, next, id))
         };
+
         let other = || first_of(self.ready.range((from, 0)..).next()?.1);
         let (stream, next, id) = first_of(selected).or_else(other)?;
         self.remove(stream, next, id);
@@ -177,6 +179,7 @@ impl Backlog {
             let was_ready = self.ready.remove(&position);
             debug_assert!(was_ready, "a stream is ready at its lowest revision");
         }
+
         let changed = change(queue);
         self.ready.extend(queue.position(stream));
         Some(changed)

@@ -52,6 +52,7 @@ impl<'a, 'b> Encoded<'a, 'b> {
         if !prev_kv {
             return event.encoded();
         }
+
         self.with_previous.resize(self.events.len(), None);
         let encoded = self.with_previous[at].get_or_insert_with(|| (self.previous)(event));
         encoded.clone()

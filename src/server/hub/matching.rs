@@ -35,6 +35,7 @@ impl Matching {
             self.len -= usize::from(self.ranges.remove(range, id));
             return;
         };
+
         if let Some(ids) = self.keys.get_mut(key) {
             self.len -= usize::from(ids.remove(&id));
             if ids.is_empty() {
@@ -121,6 +122,7 @@ impl Intervals {
         if let Some(node) = find(&mut self.root, range) {
             return node.ids.insert(id);
         }
+
         let node = Node::new(range, id, fastrand::u64(..));
         self.root = Some(insert(self.root.take(), node));
         true
@@ -130,6 +132,7 @@ impl Intervals {
         let Some(node) = find(&mut self.root, range) else {
             return false;
         };
+
         let was_listed = node.ids.remove(&id);
         if node.ids.is_empty() {
             self.root = remove(self.root.take(), range);
@@ -142,6 +145,7 @@ fn visit_ranges(tree: &Tree, key: &[u8], visit: &mut dyn FnMut(usize)) {
     let Some(node) = tree.as_ref().filter(|node| beyond(&node.furthest, key)) else {
         return;
     };
+
     visit_ranges(&node.left, key, visit);
     if node.range.start[..] <= *key {
         if beyond(&node.range.end, key) {
@@ -172,6 +176,7 @@ fn insert(tree: Tree, mut new: Box<Node>) -> Box<Node> {
         new.update();
         return new;
     }
+
     if order(&new.range) < order(&root.range) {
         root.left = Some(insert(root.left.take(), new));
     } else {
@@ -186,6 +191,7 @@ fn split(tree: Tree, range: &KeyRange) -> (Tree, Tree) {
     let Some(mut root) = tree else {
         return (None, None);
     };
+
     if order(&root.range) < order(range) {
         let (before, after) = split(root.right.take(), range);
         root.right = before;
@@ -217,6 +223,7 @@ fn join(left: Tree, right: Tree) -> Tree {
         (Some(left), Some(right)) => (left, right),
         (one, other) => return one.or(other),
     };
+
     if left.priority > right.priority {
         left.right = join(left.right.take(), Some(right));
         left.update();

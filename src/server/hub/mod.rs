@@ -124,6 +124,7 @@ impl Hub {
         // This channel is unbounded, because a stream sends its ID from `Drop`, which cannot wait. Each stream sends
         // only once.
         let (closed, ended) = mpsc::unbounded_channel();
+
         let identity = node.identity();
         let header = ResponseHeader {
             cluster_id: identity.cluster_id,
@@ -145,6 +146,7 @@ impl Hub {
             kept: None,
             late: None,
         };
+
         let hub = Hub {
             commands,
             closed,
@@ -163,12 +165,14 @@ impl Hub {
         let stream = self.streams.fetch_add(1, Ordering::Relaxed) + 1;
         let outbox = Outbox::new(client.unwrap_or_default());
         let ended = CancellationToken::new();
+
         let responses = Responses {
             outbox: outbox.clone(),
             stream,
             closed: self.closed.clone(),
             ended: ended.clone(),
         };
+
         let open = Command::Open(outbox.clone(), stream, ended.clone());
         let requests = Requests {
             stream,
@@ -209,6 +213,7 @@ impl Requests {
             let charge = charge_watch(&self.watches, &request);
             Ok((who, charge.ok_or(ApiError::TooManyRequests)?))
         });
+
         let command = match admitted {
             // A negative start revision is reported as compacted, even to a user without permission.
             _ if request.start_revision < 0 => {
@@ -297,7 +302,8 @@ impl HubTask {
 
     /// Serves the synced watchers and handles requests, until `read` is done.
     async fn serve_during<T>(&mut self, read: impl Future<Output = T>) -> Result<T, Fault> {
-        let (mut read, mut busy) = (pin!(read), false);
+        let mut read = pin!(read);
+        let mut busy = false;
         loop {
             if let Some(done) = self.wait(busy, read.as_mut()).await? {
                 return Ok(done);
@@ -339,6 +345,7 @@ impl HubTask {
         if busy && start < self.next_slice {
             return Ok(true);
         }
+
         let has_read = self.read_back().await?;
         if has_read {
             self.next_slice = start + 2 * start.elapsed();
@@ -354,10 +361,12 @@ impl HubTask {
             0
         };
         self.core.set_term(self.node.term(), leader);
+
         let mut busy = self.read_history().await?;
         while let Ok(stream) = self.closed.try_recv() {
             self.core.close(stream).await;
         }
+
         for handled in 0..ITEMS_PER_STEP {
             let Ok(command) = self.commands.try_recv() else {
                 break;
@@ -392,11 +401,13 @@ impl HubTask {
             now,
             charge,
         } = asked;
+
         let (compacted, allowed) = self.node.query_local(|machine| {
             let allowed = machine.watch(&who, &range(&request)).map(drop);
             (machine.store.compacted(), allowed)
         });
         self.core.set_compacted(compacted);
+
         match allowed {
             Ok(()) => {
                 let who = (who != Who::Anonymous).then(|| Arc::new(who));
@@ -435,6 +446,7 @@ impl HubTask {
             self.jump().await;
             return Ok(true);
         };
+
         // Each iteration dispatches as many revisions as the size limit for their previous values (`prev_kv`) allows.
         loop {
             let tip = self.core.tip();
@@ -448,13 +460,16 @@ impl HubTask {
                 return Ok(true);
             };
             self.recheck_if_auth_changed().await;
+
             let to = previous.to;
             self.core.set_incomplete(&previous.incomplete);
             for change in &changes {
-                let (events, last) = (before(&change.events, to), change.revision.min(to - 1));
+                let events = before(&change.events, to);
+                let last = change.revision.min(to - 1);
                 let encode = &mut |event: &Event| previous.encode(event);
                 self.core.dispatch(events, last, encode).await;
             }
+
             if to == i64::MAX {
                 let large = changes
                     .iter()
@@ -478,6 +493,7 @@ impl HubTask {
         let is_old = |change: &AppliedChange| self.node.clock().uptime() > change.at + KEPT_TIME;
         self.kept
             .take_if(|change| self.core.behind.is_empty() || is_old(change));
+
         let Some((from, outbox)) = selected else {
             return Ok(false);
         };
@@ -487,12 +503,14 @@ impl HubTask {
 
     /// Sends the slice that starts at revision `from`. Its size depends on the memory that `outbox` can get.
     async fn send_slice(&mut self, from: i64, outbox: &Outbox) -> Result<(), Fault> {
-        let (room, capacity) = (outbox.room(), BUDGET.capacity());
+        let room = outbox.room();
+        let capacity = BUDGET.capacity();
         let bytes = (room / 16).clamp(SMALL_SLICE_BYTES, self.slice_bytes);
         // A revision cannot be split, and its size is unknown before it is read. It may take all free memory, unless
         // clients hold most of the budget. If it does not fit then, its stream waits for them.
         let is_short = room < capacity / 3;
         let memory = if is_short { room } else { BUDGET.largest() }.max(MIN_REVISION_BYTES);
+
         let (events, next) = match self.read_slice(from, bytes, memory).await? {
             Err(fault) if fault.is_damage() => {
                 self.core.end_before(from + 1).await;
@@ -514,12 +532,15 @@ impl HubTask {
             }
             Ok(PastEvents::Replaced) => return Ok(()),
         };
+
         let wanted = self.core.with_previous_behind(&events, next).await;
         self.core.behind.cost += events.len() + wanted.len();
-        let (node, memory) = (self.node.clone(), memory.min(MAX_PREVIOUS_BYTES));
+        let node = self.node.clone();
+        let memory = memory.min(MAX_PREVIOUS_BYTES);
         let loading = Previous::load(node, wanted, bytes, memory, Duration::MAX);
         let previous = self.serve_during(loading).await??;
         self.recheck_if_auth_changed().await;
+
         match &previous {
             Some(previous) => {
                 let to = match previous.incomplete.first() {
@@ -541,6 +562,7 @@ impl HubTask {
             // Queue the watchers again, without sending anything.
             None => self.core.catch_up(&events, from, &mut Event::encoded).await,
         }
+
         let is_long = events.len() > encoded::EVENTS_PER_STEP;
         blocking_if(is_long, move || drop((events, previous))).await;
         Ok(())
@@ -559,6 +581,7 @@ impl HubTask {
             let events = &kept.events[before(&kept.events, from).len()..];
             return Ok(Ok(PastEvents::Events(events.to_vec(), kept.revision + 1)));
         }
+
         let revisions = SLICE_REVISIONS * (1 + self.core.unsynced() / WATCHERS_PER_LENGTH);
         let read = self
             .tail

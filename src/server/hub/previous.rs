@@ -61,6 +61,7 @@ impl Previous {
         late.take_if(|loading| loading.now_or_never().is_some());
         let mut revisions = Vec::from_iter(events.iter().map(|event| event.revision()));
         revisions.dedup();
+
         if late.is_none() && !events.is_empty() {
             let mut loading =
                 Previous::load(node, events, max_bytes, SLICE_BYTES, SYNCED_LOAD_TIME).boxed();
@@ -88,6 +89,7 @@ impl Previous {
         if events.is_empty() {
             return Ok(Some(previous));
         }
+
         let (pin, compacted) = node.query_local(|machine| {
             let compacted = machine.store.compacted().max(0);
             (machine.store.pin(compacted), compacted)
@@ -105,6 +107,7 @@ impl Previous {
             bytes: 0,
             previous,
         };
+
         if loader.events.len() <= INLINE_EVENTS && loader.run(false)? {
             return Ok(loader.finish());
         }
@@ -152,17 +155,20 @@ impl Loader {
                 self.revision = event.revision();
                 self.earlier_bytes = self.bytes;
             }
+
             if let Some(found) = self.find(&event) {
                 let is_stored = matches!(found, Lookup::Stored(_));
                 if !may_block && (self.bytes > INLINE_BYTES || is_stored) {
                     return Ok(false);
                 }
+
                 let start = is_stored.then(|| self.node.clock().uptime());
                 let loaded = found.load(&**self.node.tables());
                 if let Some(start) = start {
                     let took = self.node.clock().uptime().saturating_sub(start);
                     self.time_left = self.time_left.saturating_sub(took);
                 }
+
                 match loaded {
                     _ if self.pin.is_void() => break,
                     Ok(kv) => {

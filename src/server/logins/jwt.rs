@@ -85,6 +85,7 @@ impl Jwt {
             "" => Ok(Vec::new()),
             path => fs::read(path).map_err(|error| format!("{name} {path}: {error}")),
         };
+
         // The contents of the key files are wiped when dropped.
         let private = Zeroizing::new(read("priv-key")?);
         let public = Zeroizing::new(read("pub-key")?);
@@ -101,6 +102,7 @@ impl Jwt {
         if probe.is_some_and(|signature| !keys.verify(b"probe", &signature)) {
             return Err("auth: public and private keys don't match".into());
         }
+
         Ok(Jwt {
             keys,
             ttl,
@@ -138,10 +140,11 @@ impl Jwt {
         let (head, claims) = text.split_once('.')?;
         let head: Head = decode(head)?;
         let signature = BASE64_URL_SAFE_NO_PAD.decode(signature).ok()?;
-        let good = head.alg == self.keys.method
+
+        let is_authentic = head.alg == self.keys.method
             && head.crit.is_none()
             && self.keys.verify(text.as_bytes(), &signature);
-        let claims: Claims = good.then(|| decode(claims))??;
+        let claims: Claims = is_authentic.then(|| decode(claims))??;
         // The token's auth revision must fit into u64. A negative one becomes 0, which is valid for no user.
         (claims.revision < u64::MAX as f64).then_some(claims)
     }
@@ -167,10 +170,12 @@ impl Jwt {
                 claims
             }
         };
+
         if claims.is_over(now) {
             self.seen.lock().remove(token);
             return None;
         }
+
         let begun = claims.has_begun(now);
         let who = Who::User(Identity {
             name: claims.username,

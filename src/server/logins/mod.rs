@@ -26,6 +26,7 @@ impl Tokens {
     /// Parses `--auth-token`: the type of the tokens, followed by options in the form `,name=value`.
     fn open(text: &str) -> Result<Tokens, String> {
         const BAD_OPTIONS: &str = "auth: invalid auth options";
+
         let mut words = text.split(',');
         let kind = words.next().unwrap_or_default();
         let mut options = HashMap::new();
@@ -75,8 +76,8 @@ pub(super) fn random_letters() -> String {
     let mut letters = String::new();
     while letters.len() < tokens::LETTERS {
         let bytes: [u8; 64] = random();
-        let good = bytes.into_iter().filter(|byte| *byte < 208);
-        let drawn = good.map(|byte| char::from(ALPHABET[usize::from(byte % 52)]));
+        let unbiased = bytes.into_iter().filter(|byte| *byte < 208);
+        let drawn = unbiased.map(|byte| char::from(ALPHABET[usize::from(byte % 52)]));
         letters.extend(drawn.take(tokens::LETTERS - letters.len()));
     }
     letters

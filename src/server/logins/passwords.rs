@@ -60,6 +60,7 @@ impl ValidPasswords {
         let Some(cached) = all.get_mut(&secret.hash).filter(|_| secret.is_real) else {
             return false;
         };
+
         if digest != cached.valid {
             cached.is_guessed |= digest != cached.last_wrong;
             cached.last_wrong = digest;
@@ -94,6 +95,7 @@ impl Passwords {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(Unlisted::PasswordTooLong.into());
         }
+
         let cost = self.cost;
         let hash = move || bcrypt::hash_with_result(password, cost);
         let hashed = self.workers.run(client, hash).await;
@@ -114,7 +116,9 @@ impl Passwords {
         if self.known.has(&password, &secret, false) {
             return true;
         }
-        let (known, cost) = (self.known.clone(), self.cost);
+
+        let known = self.known.clone();
+        let cost = self.cost;
         // Another login may have verified the same password while this one has waited.
         let check =
             move || known.has(&password, &secret, true) || known.check(&password, &secret, cost);
@@ -125,19 +129,21 @@ impl Passwords {
 impl ValidPasswords {
     fn check(&self, password: &str, secret: &Secret, cost: u32) -> bool {
         let hash = str::from_utf8(&secret.hash).unwrap_or_default();
-        let Ok(right) = bcrypt::verify(password, hash) else {
+        let Ok(is_correct) = bcrypt::verify(password, hash) else {
             // Take the usual time even without a valid hash. Otherwise failed logins could flood the log.
             std::hint::black_box(bcrypt::hash(password, cost)).ok();
             return false;
         };
-        let right = right && secret.is_real;
-        if right {
+
+        let is_correct = is_correct && secret.is_real;
+        if is_correct {
             self.keep(password, secret);
         }
+
         if let Some(cached) = self.cached.lock().get_mut(&secret.hash) {
             cached.is_guessed = false;
         }
-        right
+        is_correct
     }
 }
 

@@ -120,9 +120,11 @@ impl Keys {
     pub(crate) fn read(method: &str, private: &[u8], public: &[u8]) -> Result<Keys, String> {
         let known = METHODS.iter().find(|(name, _)| *name == method);
         let (name, method) = *known.ok_or("auth: invalid auth signature method")?;
-        if private.is_empty() && (public.is_empty() || matches!(method, Method::Secret(_))) {
+        let needs_private = public.is_empty() || matches!(method, Method::Secret(_));
+        if private.is_empty() && needs_private {
             return Err("auth: missing key data".into());
         }
+
         let bad = |reason: &dyn std::fmt::Display| format!("auth: invalid key: {reason}");
         let private = match private {
             [] => None,
@@ -132,6 +134,7 @@ impl Keys {
             [] => None,
             text => Some(public_der(text).map_err(|reason| bad(&reason))?),
         };
+
         let public = Public::new(method, private.as_ref(), given);
         Ok(Keys {
             method: name,
@@ -169,6 +172,7 @@ impl Private {
         if let Method::Secret(algorithm) = method {
             return Ok(Private::Secret(hmac::Key::new(algorithm, text)));
         }
+
         let key = PrivateKeyDer::from_pem_slice(text).map_err(|error| error.to_string())?;
         let rejected = |reason: KeyRejected| reason.to_string();
         let der = key.secret_der();
@@ -210,6 +214,7 @@ impl Public {
             (Method::Curve(verifying, _), _) => verifying,
             _ => &signature::ED25519,
         };
+
         let own = private.map_or(&[][..], Private::public);
         let key = ParsedPublicKey::new(algorithm, given.as_deref().unwrap_or(own))?;
         Ok(Public::Key(Box::new(key)))

@@ -62,13 +62,15 @@ impl Admin {
 
     /// Returns the response to a Status request.
     pub(crate) fn report(&self) -> StatusResponse {
-        let (node, status) = (&self.node, self.node.status());
+        let node = &self.node;
+        let status = self.node.status();
         let (db_size, live) = self.sizes();
         let mut response = node.query_local(|machine| machine.status(status.id, status.leader));
         response.errors.extend(self.damage());
         if node.is_disk_low() {
             response.errors.push(disk_space::WARNING.into());
         }
+
         StatusResponse {
             version: VERSION.to_string(),
             db_size: db_size as i64,
@@ -86,9 +88,11 @@ impl Admin {
             metrics::KEYS.set(store.live_keys() as i64);
             metrics::CURRENT_REVISION.set(store.revision());
             metrics::COMPACT_REVISION.set(store.compacted());
+
             let (size, live) = self.sizes();
             metrics::DB_SIZE.set(size as i64);
             metrics::DB_SIZE_IN_USE.set(live as i64);
+
             let values = metrics::BUDGETS.with_label_values(&["values"]);
             values.set(store.cache_bytes() as f64);
             metrics::STORE_WATCHERS.set(machine.v2.watchers() as i64);
@@ -124,6 +128,7 @@ impl Admin {
         if *self.reclaimed.borrow() < compacted {
             self.wait_for_compaction(client, compacted).await?;
         }
+
         let (before, in_use) = self.sizes();
         info!(
             path = dir,
@@ -131,9 +136,11 @@ impl Admin {
             "current-db-size-in-use-bytes" = in_use,
             "defragmenting"
         );
+
         let start = Instant::now();
         self.wait_for_engine(client, Tables::defragment).await?;
         self.allocated.store(0, Ordering::Relaxed);
+
         let (after, in_use) = self.sizes();
         info!(
             path = dir,
@@ -148,9 +155,11 @@ impl Admin {
 
     /// Hashes the records of a snapshot, except the metadata, which changes with every applied entry.
     pub(crate) async fn hash(&self, client: &Arc<Account>) -> Result<u32, Error> {
-        let (node, _timer) = (&self.node, metrics::HASH_DURATION.start_timer());
+        let node = &self.node;
+        let _timer = metrics::HASH_DURATION.start_timer();
         let (mut walk, pin) =
             node.query_local(|machine| (Walk::new(machine), machine.store.pin(0)));
+
         let mut hash = 0;
         while !walk.done {
             let (tables, pin) = (node.tables().clone(), pin.clone());
@@ -199,6 +208,7 @@ impl Admin {
                 Ok::<_, E>((scan, machine.store.revision()))
             })
         };
+
         let (mut scan, mut current) = begin()?;
         let hash = loop {
             let node = self.node.clone();
@@ -212,6 +222,7 @@ impl Admin {
                 Err(_) => (scan, current) = begin()?,
             }
         };
+
         self.node.machine_mut().store.hash_answered(hash);
         timer.observe_duration();
         Ok((hash, current))

@@ -87,12 +87,15 @@ impl Admin {
         let (export, version) = node.query_local(|machine| {
             // Check the root role again on the exported data: entries may have been applied since the first check.
             machine.auth.check_root(who)?;
+
             let mut export = Export::begin(machine).with_history_bytes(node.tables().history_bytes());
             if format != Format::Kv {
                 if has_v2_data(machine) {
                     warn!("a snapshot in etcd's format lacks the keys and users of the v2 API; save them with `kv snapshot save`");
                 }
-                let (node, compacted) = (node.clone(), machine.store.compacted());
+
+                let node = node.clone();
+                let compacted = machine.store.compacted();
                 let survives = move |record: &Record| {
                     record.at.main > compacted
                         || node.query_local(|machine| machine.store.survives_compaction(record, compacted))
@@ -106,6 +109,7 @@ impl Admin {
             Ok::<_, ApiError>((export, machine.storage_version()))
         })?;
         memory.set(export.held() + READ_AHEAD_BYTES);
+
         let export = Arc::new(Mutex::new(export));
         let steps = Steps {
             export: export.clone(),
@@ -115,7 +119,9 @@ impl Admin {
         };
         while !steps.clone().run(Export::measure).await? {}
         let bytes = export.lock().total().unwrap_or(0);
-        let (node, size) = (node.clone(), node.tables().live());
+
+        let node = node.clone();
+        let size = node.tables().live();
         let timer = give_up_slow(export, move || node.has_urgent_compaction(size));
         let snapshot = Snapshot {
             next: steps.read_ahead(),
@@ -135,6 +141,7 @@ async fn give_up_slow(export: Arc<Mutex<Export>>, is_urgent: impl Fn() -> bool) 
             break;
         }
     }
+
     warn!(
         "canceling a slow snapshot for a client: it delays a compaction, and the database is near its quota"
     );

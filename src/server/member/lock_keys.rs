@@ -65,9 +65,11 @@ impl Keys {
             state.granted = Some(acquired.revision);
             state.written = None;
         }
+
         if state.calls > 0 {
             return None;
         }
+
         let written = state.written.take();
         if state.granted.is_none() {
             let hash = self.hasher.hash_one(key);

@@ -160,13 +160,13 @@ impl Member {
     ) -> impl Future<Output = Status> + Send + use<> {
         let member = self.clone();
         async move {
-            let mut without = 0;
-            while without < 3 {
+            let mut leaderless_timeouts = 0;
+            while leaderless_timeouts < 3 {
                 tokio::time::sleep(member.config.election.max(Duration::from_millis(1))).await;
-                without = if member.has_leader_for(method) {
+                leaderless_timeouts = if member.has_leader_for(method) {
                     0
                 } else {
-                    without + 1
+                    leaderless_timeouts + 1
                 };
             }
             ApiError::NoLeader.into()

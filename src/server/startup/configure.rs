@@ -65,12 +65,14 @@ pub(crate) fn configure(
             // old service may still have it.
             file.init |= typed.init;
             file.raise_revision |= typed.raise_revision;
-            (file.recover, file.recover_from) = (typed.recover, typed.recover_from);
+            file.recover = typed.recover;
+            file.recover_from = typed.recover_from;
             file.force_new_cluster |= typed.force_new_cluster && voice != Voice::Etcd;
             file
         }
         None => from_environment(typed, environment, is_at_terminal)?,
     };
+
     let logging = config::logging(&typed).map_err(|refusal| match refusal {
         LogRefusal::Level(_) => ConfigError::Level(refusal.to_string()),
         LogRefusal::Flags(reason) => early(reason.into()),
@@ -81,6 +83,7 @@ pub(crate) fn configure(
     if !keeps_terminal_log && let Err(error) = telemetry::configure(logging) {
         return Err(early(Reason::os(&error)));
     }
+
     let checked = Config::check(&typed);
     if let Ok(config) = &checked {
         let default_warnings = config::default_warnings(&typed, voice);
@@ -92,6 +95,7 @@ pub(crate) fn configure(
             warn!("{warning}");
         }
     }
+
     log_command_line();
     complete(checked.map_err(ConfigError::Flags)?).map_err(ConfigError::DataDir)
 }
@@ -100,6 +104,7 @@ pub(crate) fn configure(
 fn complete(mut config: Config) -> Result<Configured, Fault> {
     let limit = kv_overload::set_limit(Some(config.memory_limit).filter(|bytes| *bytes > 0));
     config.flags.cache_bytes = config.cache_bytes.min(limit / 4);
+
     let is_proxy = v2_proxy::is_wanted(&config)?;
     if !is_proxy {
         config = import::with_own_dirs(config);
@@ -150,11 +155,13 @@ fn from_environment(
     for (name, _) in environment.extract_if(.., |(name, _)| is_overridden(name)) {
         warn!("a flag overrides {name}; without a terminal, this is an error");
     }
+
     match flags::read_environment(&mut typed, &environment) {
         Ok(notes) => notes.into_iter().for_each(note),
         Err(Conflict::Shadowed(name)) => return Err(ConfigError::Shadowed(name)),
         Err(Conflict::Invalid(reason)) => return Err(early(reason)),
     }
+
     config::derive_defaults(&mut typed);
     use_default_host(&mut typed);
     Ok(typed)

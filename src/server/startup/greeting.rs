@@ -14,8 +14,10 @@ pub(crate) fn greet(config: &Config) {
         http => http,
     };
     let addresses: Vec<&str> = listens.iter().map(Url::address).collect();
-    let (addresses, dir) = (addresses.join(", "), config.data_dir.display());
+    let addresses = addresses.join(", ");
+    let dir = config.data_dir.display();
     let version = env!("CARGO_PKG_VERSION");
+
     if config.serves_discovery {
         let url = listens.first().map(Url::to_string);
         telemetry::tell(&format!(
@@ -26,6 +28,7 @@ pub(crate) fn greet(config: &Config) {
         ));
         return;
     }
+
     let flag = match config.listen_client.first() {
         Some(url) if url.is_secure() || url.is_unix() => format!(" --endpoints={url}"),
         Some(url) if url.port() != "2379" => format!(" --endpoints={}", url.address()),

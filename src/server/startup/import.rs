@@ -17,9 +17,11 @@ pub(crate) fn with_own_dirs(config: Config) -> Config {
         data: config.data_dir.clone(),
         wal: config.wal_dir.clone(),
     };
-    if !(given.is_imported() || given.has_own_log() || given.has_etcd_files()) {
+    let names_etcd_dirs = given.is_imported() || given.has_own_log() || given.has_etcd_files();
+    if !names_etcd_dirs {
         return config;
     }
+
     // A member that has lost the data that it imported from etcd may join a running cluster, but must not start a new,
     // empty cluster. An I/O error is ignored here, because the import reports it later.
     let has_lost_data = given.has_lost_data().unwrap_or(false);
@@ -38,6 +40,7 @@ pub(crate) async fn run(config: &Config) -> Result<(), Fault> {
     let Some(dirs) = config.etcd_dirs.clone() else {
         return Ok(());
     };
+
     let [election, heartbeat] =
         [config.election, config.heartbeat].map(|duration| duration.as_millis() as u64);
     let options = import::Options {

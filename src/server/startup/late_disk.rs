@@ -32,13 +32,15 @@ pub(crate) struct Directories {
 
 impl Directories {
     pub(crate) fn of(config: &Config) -> Directories {
-        let (data_dir, wal_dir) = (config.data_dir.clone(), config.wal_dir.clone());
+        let data_dir = config.data_dir.clone();
+        let wal_dir = config.wal_dir.clone();
         let paths = [Some(data_dir.join("member")), wal_dir.clone()];
         let ids = paths.iter().flatten().filter_map(|path| {
             let path = std::path::absolute(path).ok()?;
             let mut existing = path.ancestors().filter(|path| id(path).is_some());
             existing.next().map(|path| (path.into(), id(path)))
         });
+
         Directories {
             ids: ids.collect(),
             data_dir,

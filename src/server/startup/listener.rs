@@ -52,6 +52,7 @@ impl StartupListener {
         let tasks = Supervisor::new(Threads::current()).group(Group::Startup);
         let listener = StartupListener { tasks };
         let tasks = &listener.tasks;
+
         let service = Arc::new(service);
         for bound in sockets {
             let bound = bound.try_clone()?;
@@ -88,18 +89,23 @@ impl kv_net::Service for Peers {
         if request.uri().path() == recover::EMPTY_PATH && recover::is_empty(&self.config).await {
             return error(StatusCode::OK, "this member has no data");
         }
+
         let urls = peer::sender(&request).map(|(_, urls)| urls);
         let is_running = urls.is_some();
         self.callers.note(urls.unwrap_or_default());
+
         let (Some(newcomer), peer_dialer::PATH) = (&self.newcomer, request.uri().path()) else {
             let text = "this member is still starting; try again later";
             return error(StatusCode::SERVICE_UNAVAILABLE, text);
         };
-        let (own, serving) = (newcomer.identity(), newcomer.clone());
+
+        let own = newcomer.identity();
+        let serving = newcomer.clone();
         let has_id = peer_dialer::read_id(request.headers(), peer_dialer::CLUSTER_ID)
             == Some(own.cluster_id);
         let serve = async move |from, wire| serving.serve(from, wire).await;
         let mut response = peer::wire(own, request, &self.peer_connections, |_| false, serve);
+
         if response.status() == StatusCode::PRECONDITION_FAILED {
             if has_id || is_running {
                 newcomer.meet_running_cluster(has_id);

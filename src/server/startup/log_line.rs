@@ -31,6 +31,7 @@ pub(crate) fn log(config: &Config, initialized: bool) {
         Retention::Period(period) => period,
         Retention::Revisions(revisions) => Duration::from_nanos(revisions.unsigned_abs()),
     });
+
     let all = json_fields! {
         "etcd-version": VERSION,
         "git-sha": env!("CARGO_PKG_VERSION"),
@@ -94,5 +95,6 @@ pub(crate) fn log(config: &Config, initialized: bool) {
         "value-cache-bytes": config.cache_bytes,
         "priority": config.priority,
     };
+
     info!("" = ?fields(all), "starting an etcd server");
 }

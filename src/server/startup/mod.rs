@@ -76,10 +76,12 @@ pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<Shut
     if is_proxy {
         return v2_proxy::run(&config, None, &mut signals).await;
     }
+
     let stopping = CancellationToken::new();
     let watched = exit_if_shutdown_hangs(&threads, stopping.clone())?;
     let directories = Directories::of(&config);
     repair::prepare(&config, &directories);
+
     // A signal interrupts every wait during startup.
     let started = tokio::select! {
         started = begin(&config, threads) => started,
@@ -103,10 +105,18 @@ pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<Shut
         Err(NotStarted::Initialized) => return Ok(ShutdownCause::Done),
         Err(NotStarted::Fault(fault)) => return Err(fault),
     };
+
     watched.get_or_init(|| node.clone());
-    let (peer, metrics) = (sockets.peer, sockets.metrics);
-    let running = Running::new(config, Store::new(node), security, peer, metrics);
-    let (member, node) = (running.member.clone(), running.node.clone());
+    let running = Running::new(
+        config,
+        Store::new(node),
+        security,
+        sockets.peer,
+        sockets.metrics,
+    );
+    let member = running.member.clone();
+    let node = running.node.clone();
+
     let ended = tokio::select! {
         ending = wait_for_signal_or_removal(&mut signals, &member, &node) => Ok(ending),
         fault = running.serve(sockets.client, sockets.client_http) => Err(fault),
@@ -114,6 +124,7 @@ pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<Shut
         fault = meet_other_cluster(&member, &node) => Err(fault),
         fault = recover::restart_on_request(&member.config, &node) => Err(fault),
     };
+
     stopping.cancel();
     tokio::select! {
         () = running.stop() => ended,
@@ -134,6 +145,7 @@ fn exit_if_shutdown_hangs(
     let mut signals = Signals::new().map_err(Fault::no_resource)?;
     let watched = Arc::new(OnceLock::<Node>::new());
     let node = watched.clone();
+
     // Detach the task that enforces the shutdown deadline: it must outlive every component whose shutdown can hang.
     task::detach("shutdown deadline", async move {
         let signal = tokio::select! {
@@ -141,6 +153,7 @@ fn exit_if_shutdown_hangs(
             signal = signals.next() => Some(signal),
             () = stopping.cancelled() => None,
         };
+
         tokio::time::sleep(SHUTDOWN_GRACE).await;
         let reason = match node.get() {
             None => "the startup is waiting for the disk".to_string(),
@@ -151,10 +164,12 @@ fn exit_if_shutdown_hangs(
                 }
             }
         };
+
         error!(
             signal = signal.map(ShutdownCause::name),
             "{reason}; exiting without a clean shutdown"
         );
+
         // A signal may also have arrived since the deadline started.
         if let Some(signal) = signal.or_else(|| signals.next().now_or_never()) {
             telemetry::flush();
@@ -197,6 +212,7 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted>
         recover::run(config).await?;
         return Err(NotStarted::Initialized);
     }
+
     let has_data = announce_data_dir(config);
     let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
     if config.reuse_port {
@@ -205,14 +221,17 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted>
         wait_for_directory(config).await;
     }
     let sockets = Sockets::bind(config).map_err(Fault::NoResource)?;
+
     // Answer health probes from here on, so that a process manager such as Kubernetes does not kill the process during
     // a long startup.
     let listener = StartupListener::open(Probes, &sockets.metrics, &tls.metrics_listener(config));
     let listener = listener.map_err(Fault::no_resource)?;
+
     recover::wait(config).await;
     import::run(config).await?;
     let options = identify(config, &tls, &sockets.peer).await?;
     log_line::log(config, has_data);
+
     wait_for_directory(config).await;
     let node = start_member(config, &tls, options, threads).await?;
     listener.close().await;
@@ -239,6 +258,7 @@ impl Sockets {
                 "file descriptor limit[{files}] of etcd process is too low"
             ));
         }
+
         let bind = |urls: &[Url]| Bound::bind_all(urls, config.reuse_port);
         let urls = |urls: &[Url]| raw(urls.iter().map(Url::to_string).collect::<Vec<_>>());
         info!("listen-peer-urls" = ?urls(&config.listen_peer), "configuring peer listeners");
@@ -278,6 +298,7 @@ fn announce_data_dir(config: &Config) -> bool {
     if config.flags.data_dir.is_empty() && !telemetry::is_plain() {
         warn!("data-dir" = dir, "'data-dir' was empty; using default");
     }
+
     // Ignore I/O errors here: they are reported when the directory is opened.
     let initialized = config.etcd_dirs.is_some() || config.data_dir.join("member").is_dir();
     if !initialized {
@@ -308,6 +329,7 @@ async fn identify(
         None
     };
     let config = found.as_ref().unwrap_or(config);
+
     let mode = match config {
         _ if config.init => Mode::Init,
         _ if !config.join.is_empty() => Mode::Join,
@@ -315,6 +337,7 @@ async fn identify(
         _ if config.existing || !blank && config.discovery.is_some() => Mode::Existing,
         _ => Mode::New,
     };
+
     let initial = kv_raft::InitialFlags {
         name: config.name.clone(),
         cluster: config.initial_cluster.clone(),
@@ -329,6 +352,7 @@ async fn identify(
     if !blank && config.force_new_cluster {
         return Ok(options);
     }
+
     let mut network = Network::new(config, tls);
     network.sockets = peer;
     if blank && config.join.is_empty() {
@@ -336,6 +360,7 @@ async fn identify(
         let members = blocking(move || known.bootstrap_members(&resolve)).await;
         network.listed = Some(members.map_err(Fault::Misconfigured)?);
     }
+
     let admission = Admission {
         mode,
         options: &options,
@@ -354,10 +379,13 @@ async fn initialize(config: &Config) -> Result<(), NotStarted> {
         let reason = "--init: the data directory has etcd's data; start this member without --init";
         return Err(Fault::WrongFiles(reason.into()).into());
     }
+
     let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
     let options = identify(config, &tls, &[]).await?;
     let own = admission::initialize(options, environment(&tls)).await?;
-    let (id, dir) = (own.cluster_id, config.data_dir.display());
+
+    let id = own.cluster_id;
+    let dir = config.data_dir.display();
     kv_cmdline::show(&format!(
         "Created cluster {id:x} in {dir}. Now start all members without --init.\n"
     ));
@@ -388,6 +416,7 @@ async fn meet_other_cluster(member: &Member, node: &Node) -> Fault {
         if !config.join.is_empty() {
             at_join = network.clusters().await;
         }
+
         // A restricted client could run a cluster with this ID. A cluster that was founded by accident has no users.
         let mut at_callers = Vec::new();
         if verifies_peers(config, &member.tls) || !member.store.is_auth_enabled() {
@@ -470,11 +499,13 @@ async fn start_member(
     if let Some(dirs) = config.etcd_dirs.clone() {
         environment.before_first_append = Some(Arc::new(move || import::lock_out_etcd(&dirs)));
     }
+
     options.rules.verifies_clients = tls
         .client
         .as_ref()
         .is_some_and(|port| port.options().requires_certificate());
     options.rules.verifies_peers = verifies_peers(config, tls);
+
     repair::wait_for_space(config).await;
     let check = |standing| Network::new(config, tls).check(standing);
     let started = kv_raft::repair::start_if(options, environment, check).await;
@@ -495,6 +526,7 @@ async fn wait_for_signal_or_removal(
         let network = network.with_peers_of(&node.cluster(), node.identity().member_id);
         repair::rejoin(node, &network).await;
     };
+
     tokio::select! {
         ending = signals.next() => {
             info!(signal = ending.name(), "received signal; shutting down");

@@ -118,6 +118,7 @@ impl PeerPort for Network<'_> {
     fn clusters(&self) -> BoxFuture<'_, Vec<Reply>> {
         Box::pin(async move {
             let mut replies = self.clusters_at(self.others.clone()).await;
+
             // A caller may belong to a cluster that had this address before. So it only appears in the log.
             let mut callers = self.callers.urls();
             callers.retain(|url| !self.others.contains(url));
@@ -128,7 +129,9 @@ impl PeerPort for Network<'_> {
     }
 
     fn find(&self) -> BoxFuture<'_, Result<KnownMember, Reason>> {
-        let (config, dialer, callers) = (self.config, &self.tls.dialer, self.callers());
+        let config = self.config;
+        let dialer = &self.tls.dialer;
+        let callers = self.callers();
         Box::pin(async move {
             let found = match &self.listed {
                 Some(members) => find_by_name(config, dialer, members).await,

@@ -43,20 +43,25 @@ pub(super) async fn run(config: &Config) -> Result<(), Fault> {
     if config.recover && is_blank {
         return refuse("this member has no data; choose another member, or restore a backup");
     }
-    if !config.recover && (!is_blank || config.etcd_dirs.is_some()) {
+    let has_data = !is_blank || config.etcd_dirs.is_some();
+    if !config.recover && has_data {
         return refuse(
             "this member has data; start it without --recover-from. If that data is not needed, move it away first",
         );
     }
+
     let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
     for url in member_list::others(config) {
         check_empty(&tls, &url).await?;
     }
+
     let directory = config.data_dir.join(DIRECTORY);
     RealDisk.create_dir(&directory)?;
     let _lock = disk::lock_dir(&directory)?;
+
     let done = if !config.recover {
-        let (config, file) = (config.clone(), &config.recover_from);
+        let file = &config.recover_from;
+        let config = config.clone();
         let restored = blocking(move || restore(&config)).await;
         let advice = "it must be a complete snapshot in kv's format, and fit on the disk";
         let explain = |why| format!("cannot recover: {file}: {why}; {advice}");
@@ -66,6 +71,7 @@ pub(super) async fn run(config: &Config) -> Result<(), Fault> {
     } else {
         refuse("this member runs, and has a leader or hangs; run kv doctor")
     };
+
     // A remaining directory has no effect without its lock.
     RealDisk.remove(&directory).ok();
     done.inspect(|()| kv_cmdline::show("Recovered. The other members can now join this one.\n"))
@@ -73,7 +79,8 @@ pub(super) async fn run(config: &Config) -> Result<(), Fault> {
 
 /// Waits until the member at `url` answers that it has no data.
 async fn check_empty(tls: &Tls, url: &Url) -> Result<(), Fault> {
-    let (target, deadline) = (url.target(), Instant::now() + TIMEOUT);
+    let target = url.target();
+    let deadline = Instant::now() + TIMEOUT;
     let reason = loop {
         match tls.dialer.get(&target, EMPTY_PATH, TIMEOUT / 20).await {
             Ok(page) if page.status == StatusCode::OK => return Ok(()),
@@ -82,6 +89,7 @@ async fn check_empty(tls: &Tls, url: &Url) -> Result<(), Fault> {
             Err(_) => sleep(INTERVAL).await,
         }
     };
+
     Err(Fault::CannotJoin(reason!(
         "cannot recover: the member at {url} {reason}; if that data is not needed, start the member without it"
     )))
@@ -106,7 +114,9 @@ fn restore(config: &Config) -> Result<(), Reason> {
     let open = || File::open(&config.recover_from).map(|file| file.take(length));
     let status = snapshot::read(&mut open()?, &mut |_| Ok(()))?;
     let revision = founding::unused_revision(status.revision, RealClock::default().wall_ms());
-    let (name, urls) = (&config.name, &config.advertise_peer);
+
+    let name = &config.name;
+    let urls = &config.advertise_peer;
     let members = Vec::from_iter(urls.iter().map(|url| format!("{name}={url}")));
     let unfinished = config.data_dir.join(DIRECTORY).join("data");
     disk::remove_if_there(&RealDisk, &unfinished)?;
@@ -121,6 +131,7 @@ fn restore(config: &Config) -> Result<(), Reason> {
         },
         skipped: revision.abs_diff(status.revision),
     };
+
     let planned = restore.plan()?;
     planned.run_from(&status, &mut |keep| snapshot::read(&mut open()?, keep))?;
     RealDisk.rename(&unfinished.join("member"), &config.data_dir.join("member"))?;
@@ -129,7 +140,8 @@ fn restore(config: &Config) -> Result<(), Reason> {
 
 /// Returns true if this member has no files, not even damaged ones, and is not being restored.
 pub(super) async fn is_empty(config: &Config) -> bool {
-    let (data, wal) = (config.data_dir.clone(), config.wal_dir.clone());
+    let data = config.data_dir.clone();
+    let wal = config.wal_dir.clone();
     let is_blank = move || kv_raft::is_blank(&RealDisk, &data, wal.as_deref()).unwrap_or(false);
     !is_running(config).await && blocking(is_blank).await
 }

@@ -77,6 +77,7 @@ pub(crate) fn restart_after(fault: &Fault) {
         warn!(error = %fault, "restarting this member because its disk is full; it then waits for free space");
         return replace_process(true);
     }
+
     if !fault.is_damage() {
         return;
     }
@@ -88,12 +89,14 @@ pub(crate) fn restart_after(fault: &Fault) {
         // disk's data as damaged.
         return restart();
     }
+
     if let Err(error) = member
         .files
         .report_damage(fault, RealClock::default().wall_ms())
     {
         return error!(error = %error, "cannot begin a repair. {REMEDY}");
     }
+
     warn!(error = %fault, "restarting this member to have its data replaced");
     restart();
 }
@@ -104,6 +107,7 @@ pub(crate) async fn wait_for_space(config: &Config) {
         // Limit the restart rate. Startup can fail again despite free space, for lack of inodes or because of a quota.
         tokio::time::sleep(SPACE_POLL).await;
     }
+
     let (member, wal, _) = kv_raft::member_dirs(&config.data_dir, config.wal_dir.as_deref());
     let space = FreeSpace::new(Arc::new(RealDisk), &member, &wal, false);
     if space.prepare_start().is_some() {
@@ -113,6 +117,7 @@ pub(crate) async fn wait_for_space(config: &Config) {
     let Some(path) = space.prepare_start() else {
         return;
     };
+
     error!(
         path = %path.display(),
         "the disk is full; this member waits for free space. Delete other files or enlarge the disk"

@@ -62,12 +62,14 @@ impl Running {
         let limits = ReclaimLimits::of(&config);
         let [clients, background, peers] = [Group::Clients, Group::Background, Group::Peers]
             .map(|group| node.tasks().supervisor.group(group));
+
         let mut traces = None;
         if let Some(rate) = config.traces {
             let (tracer, export) = Traces::new(config.flags.clone(), rate, background.stop.clone());
             background.spawn_graceful("traces", export);
             traces = Some(tracer);
         }
+
         let stop = clients.stop.clone();
         let member = Member::new(config, store, hub, security, traces, stop, finished);
         let running = Running {
@@ -78,20 +80,25 @@ impl Running {
             peers,
             peer_addresses: peer.iter().map(|bound| bound.address.clone()).collect(),
         };
+
         let last_repair = super::repair::of(&running.member.config).last_repair();
         monitor::describe(&running.member, last_repair);
+
         running.start_background_tasks(hub_task);
         let stop = running.background.stop.clone();
         let reclaim = compactor::reclaim(node, limits, reclaimed, stop);
         running.background.spawn_graceful("reclaim", reclaim);
+
         running.serve_peers(peer);
         running.serve_metrics(metrics);
         running
     }
 
     fn start_background_tasks(&self, hub: HubTask) {
-        let (member, stop) = (&self.member, &self.background.stop);
+        let member = &self.member;
+        let stop = &self.background.stop;
         self.background.spawn_graceful("hub", hub.run(stop.clone()));
+
         let compactor = compactor::run(member.clone(), stop.clone());
         let corruption = corruption::run(member.clone(), stop.clone());
         let files = monitor::watch_files(stop.clone());
@@ -100,6 +107,7 @@ impl Running {
         let quota = quota::run(member.clone(), stop.clone());
         let versions = version::run(member.clone(), stop.clone());
         let version = version::follow(member.clone(), stop.clone());
+
         self.background.spawn_graceful("certificates", certificates);
         self.background.spawn_graceful("versions", versions);
         self.background.spawn_graceful("version", version);
@@ -146,6 +154,7 @@ impl Running {
     pub(crate) async fn serve(&self, client: Vec<Bound>, client_http: Vec<Bound>) -> Fault {
         let memory = monitor::watch_memory(self.node.clone(), self.background.stop.clone());
         self.background.spawn_graceful("memory", memory);
+
         if let Err(fault) = self.prepare().await {
             return fault;
         }
@@ -161,16 +170,19 @@ impl Running {
         let ready = async {
             corruption::check_at_start(&member).await?;
             monitor::defragment_at_start(&member).await;
+
             // A published member is listed as started. Publishing also applies the log, which may take the vote again.
             self.wait_for_vote().await;
             monitor::publish(&member).await;
             self.wait_for_vote().await;
+
             // Expire leases only while clients can renew them: from now until the shutdown begins.
             self.member.store.restart_leases();
             let leases = leases::run(member.clone(), member.stop.clone());
             self.background.spawn_graceful("leases", leases);
             Ok(())
         };
+
         tokio::select! {
             ready = ready => ready,
             fault = self.failed() => Err(fault),
@@ -202,6 +214,7 @@ impl Running {
 
     fn serve_clients(&self, client: Vec<Bound>, client_http: Vec<Bound>) {
         self.member.is_open.store(true, Ordering::Relaxed);
+
         let calls = Arc::new(Grpc::new(self.member.clone()));
         let pages = Arc::new(Http::for_clients(self.member.clone(), calls.clone()));
         let router = |grpc: bool, http: bool| {
@@ -210,6 +223,7 @@ impl Running {
                 http: http.then(|| pages.clone()),
             })
         };
+
         let threads = self.node.threads();
         let pool = kv_net::Pool::new(&threads.connections);
         let split = !client_http.is_empty();
@@ -218,6 +232,7 @@ impl Running {
             (client, router(true, !split), traffic),
             (client_http, router(false, true), "http"),
         ];
+
         for (bound, router, traffic) in listeners {
             for bound in bound {
                 info!("ready to serve client requests");
@@ -235,6 +250,7 @@ impl Running {
                         "serving client traffic securely"
                     );
                 }
+
                 let serve = pool.clone().serve(
                     bound,
                     router.clone(),
@@ -251,6 +267,7 @@ impl Running {
                 );
             }
         }
+
         notify_init();
         greet(&self.member.config);
     }
@@ -258,7 +275,8 @@ impl Running {
     /// Transfers leadership, then stops the client listeners, the background tasks, the Raft node and the peer
     /// listeners.
     pub(crate) async fn stop(self) {
-        let (config, node) = (&self.member.config, &self.node);
+        let config = &self.member.config;
+        let node = &self.node;
         let urls = |urls: &[Url]| raw(urls.iter().map(Url::to_string).collect::<Vec<_>>());
         let log = |message: &str| {
             info!(
@@ -269,12 +287,14 @@ impl Running {
                 "{message}"
             );
         };
+
         log("closing etcd server");
         self.transfer_leadership().await;
         self.clients.shut_down(config.request_timeout()).await;
         finish(&self.member.streams, TASK_DRAIN).await;
         self.background.shut_down(TASK_DRAIN).await;
         node.shutdown().await;
+
         for address in &self.peer_addresses {
             info!(address, "stopping serving peer traffic");
         }
@@ -283,6 +303,7 @@ impl Running {
         for address in &self.peer_addresses {
             info!(address, "stopped serving peer traffic");
         }
+
         log("closed etcd server");
     }
 
@@ -298,6 +319,7 @@ impl Running {
             );
             return;
         }
+
         // Choose only a connected member as the next leader. A member that has just stopped may still count as active,
         // and a transfer to it would time out.
         let mut targets = node.successors();
@@ -305,6 +327,7 @@ impl Running {
         if targets.is_empty() {
             return;
         }
+
         let transfer = async {
             for to in targets {
                 match node.transfer_leader(to).await {

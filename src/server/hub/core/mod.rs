@@ -89,6 +89,7 @@ fn set_state(streams: &mut HashMap<u64, Stream>, watcher: &mut Watcher, state: S
     if (was == State::Synced) == (state == State::Synced) {
         return;
     }
+
     if let Some(of) = streams.get_mut(&watcher.stream) {
         match state {
             State::Synced => of.synced_count += 1,
@@ -190,9 +191,11 @@ impl Core {
             self.behind.remove(watcher.stream, watcher.next, id);
             self.pairs += LISTING_PAIRS;
         }
+
         if self.watchers.is_empty() {
             // No watcher is left. Replace the collections to free their memory, because they do not shrink.
-            (self.watchers, self.matching) = (Slab::new(), Matching::default());
+            self.watchers = Slab::new();
+            self.matching = Matching::default();
         }
     }
 
@@ -219,11 +222,13 @@ impl Core {
                 return;
             }
         };
+
         let created = WatchResponse {
             created: true,
             ..WatchResponse::default()
         };
         of.outbox.push(Frame::control(header, watch_id, &created));
+
         let watcher = Watcher::new(
             stream,
             of.outbox.clone(),
@@ -240,6 +245,7 @@ impl Core {
         if start > self.tip {
             of.starts.insert((start, id));
         }
+
         if (1..self.compacted).contains(&request.start_revision) {
             self.end_compacted(id, self.compacted);
         } else {
@@ -280,6 +286,7 @@ impl Core {
                     watcher.who.as_deref().unwrap_or(&Who::Anonymous),
                     &watcher.range,
                 );
+
                 match allowed {
                     Ok(()) => {}
                     Err(ApiError::PermissionDenied) => {
@@ -303,6 +310,7 @@ impl Core {
         let Some(watcher) = self.watchers.get_mut(id) else {
             return;
         };
+
         self.pairs += LISTING_PAIRS;
         let is_new = if watcher.next > self.tip {
             set_state(&mut self.streams, watcher, State::Synced);
@@ -323,6 +331,7 @@ impl Core {
         let Some(of) = self.streams.get_mut(&stream) else {
             return;
         };
+
         if let Some(id) = of.ids.remove(&watch_id) {
             let canceled = WatchResponse {
                 canceled: true,
@@ -340,6 +349,7 @@ impl Core {
         let Some(of) = self.streams.get(&stream) else {
             return;
         };
+
         debug_assert!(of.synced_count <= of.ids.len());
         let have_started = of.starts.last().is_none_or(|(start, _)| *start <= self.tip);
         let are_synced = have_started && of.synced_count == of.ids.len();
@@ -355,17 +365,15 @@ impl Core {
         let Some(of) = self.streams.get(&stream) else {
             return;
         };
+
         self.pairs += of.ids.len();
         for id in of.ids.values() {
             let Some(watcher) = self.watchers.get_mut(*id) else {
                 continue;
             };
             let busy = std::mem::take(&mut watcher.busy);
-            if watcher.progress
-                && !busy
-                && watcher.is_synced(self.tip)
-                && of.outbox.takes_new_events()
-            {
+            let is_due = watcher.progress && !busy && watcher.is_synced(self.tip);
+            if is_due && of.outbox.takes_new_events() {
                 let progress =
                     Frame::control(header.clone(), watcher.watch_id, &WatchResponse::default());
                 of.outbox.push(progress);
@@ -382,21 +390,26 @@ impl Core {
         if self.prev_kvs == 0 {
             return Vec::new();
         }
+
         let events = Vec::from_iter(events);
-        let (mut wanted, mut pairs) = (Vec::new(), 0);
+        let mut wanted = Vec::new();
+        let mut pairs = 0;
         let revisions = events.chunk_by(|a, b| a.revision() == b.revision());
         let small: Vec<_> = revisions
             .filter(|revision| revision.len() <= MAX_SYNCED_PREVIOUS)
             .flatten()
             .collect();
+
         for &event in small {
-            let (mut is_wanted, mut matched) = (pairs > MAX_PAIRS, 0);
+            let mut is_wanted = pairs > MAX_PAIRS;
+            let mut matched = 0;
             if !is_wanted {
                 self.matching.matching(&event.kv.key, |id| {
                     matched += 1;
                     is_wanted |= self.watchers[id].prev_kv && self.watchers[id].wants(event);
                 });
             }
+
             if is_wanted {
                 wanted.push(event.clone());
             }
@@ -417,6 +430,7 @@ impl Core {
         if self.prev_kvs == 0 {
             return Vec::new();
         }
+
         let mut is_wanted = vec![false; events.len()];
         let served = self.take_behind(events, to).await;
         for Served { id, found } in &served {
@@ -430,6 +444,7 @@ impl Core {
             self.yield_if_due().await;
         }
         self.served = Some(served);
+
         let wanted = events
             .iter()
             .zip(is_wanted)
@@ -482,11 +497,13 @@ impl Core {
         if hits.is_empty() {
             return;
         }
+
         hits.sort_unstable();
         let has_previous =
             events.len() <= MAX_SYNCED_PREVIOUS && !self.incomplete.contains(&self.tip);
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
+
         let mut wanted = Vec::new();
         let mut rest = &hits[..];
         while let Some(&(id, _)) = rest.first() {
@@ -497,12 +514,14 @@ impl Core {
                 continue;
             };
             debug_assert_eq!(watcher.state, State::Synced, "watcher {id} is matched");
+
             let matched = hit.iter().map(|(_, at)| *at);
             wanted.clear();
             wanted.extend(matched.filter(|at| watcher.wants(&events[*at])));
             if wanted.is_empty() {
                 continue;
             }
+
             let is_loaded = !watcher.prev_kv || has_previous;
             if is_loaded && watcher.outbox.takes_new_events() {
                 let events = encoded.take(&wanted, watcher.prev_kv);
@@ -520,6 +539,7 @@ impl Core {
     pub(crate) async fn fall_behind(&mut self, tip: i64) {
         let missed = self.tip + 1;
         self.tip = self.tip.max(tip);
+
         let watchers = self.watchers.iter();
         let synced = watchers.filter(|(_, watcher)| watcher.state == State::Synced);
         for id in Vec::from_iter(synced.map(|(id, _)| id)) {
@@ -535,6 +555,7 @@ impl Core {
         for event in events {
             let mut ids = Vec::new();
             self.matching.matching(&event.kv.key, |id| ids.push(id));
+
             // Remove the watchers first and place them later, so that each matches only one event. A watcher that
             // starts at a later revision stays synced.
             for id in ids {
@@ -546,6 +567,7 @@ impl Core {
             self.pairs += 1;
             self.yield_if_due().await;
         }
+
         for id in removed {
             self.continue_at(id, self.tip);
             self.yield_if_due().await;
@@ -567,17 +589,21 @@ impl Core {
     /// Removes and returns the watchers that get the current slice, which ends before revision `to`. A watcher counts
     /// with its search and its own events, so that watchers of few keys share one read of a large deletion.
     async fn take_behind(&mut self, events: &[Arc<Event>], to: i64) -> Vec<Served> {
-        let passing = PASSING_WATCHERS.max(events.len() / EVENTS_PER_WATCHER);
-        let most = WATCHERS_PER_SLICE.max(events.len() / EVENTS_PER_WATCHER);
+        let max_served = PASSING_WATCHERS.max(events.len() / EVENTS_PER_WATCHER);
+        let max_receivers = WATCHERS_PER_SLICE.max(events.len() / EVENTS_PER_WATCHER);
         let sorted = ByKey::new(events);
         let comparisons = 1 + events.len().max(1).ilog2() as usize;
-        let (mut served, mut receivers, mut pairs) = (Vec::new(), 0, 0);
-        while served.len() < passing && receivers < most && pairs < MAX_PAIRS {
+
+        let mut served = Vec::new();
+        let mut receivers = 0;
+        let mut pairs = 0;
+        while served.len() < max_served && receivers < max_receivers && pairs < MAX_PAIRS {
             let Some(id) = self.behind.pop(to) else {
                 break;
             };
             self.watchers[id].state = State::Served;
             let found = sorted.find(&self.watchers[id].range);
+
             receivers += usize::from(!found.is_empty());
             pairs += comparisons + found.len();
             self.pairs += comparisons + found.len();
@@ -597,7 +623,9 @@ impl Core {
         loaded: impl Fn(&Event) -> Option<usize>,
     ) {
         let events = before(events, revision + 1);
-        let (mut held, mut has_progress) = (Vec::new(), false);
+
+        let mut held = Vec::new();
+        let mut has_progress = false;
         self.served
             .get_or_insert_default()
             .retain(|Served { id, found }| {
@@ -610,6 +638,7 @@ impl Core {
                 if !watcher.prev_kv {
                     return true;
                 }
+
                 let found = found.iter().filter_map(|at| events.get(*at));
                 let needed = found.filter(|event| watcher.wants(event) && !event.is_creation());
                 let mut sizes = needed.map(|event| loaded(event));
@@ -619,6 +648,7 @@ impl Core {
                 has_progress |= bytes > 0 && !is_held;
                 !is_held
             });
+
         let most = held
             .iter()
             .max()
@@ -631,6 +661,7 @@ impl Core {
                 self.place(id);
             }
         }
+
         if most.is_some() {
             warn!(
                 revision,
@@ -651,9 +682,11 @@ impl Core {
             Some(served) => served,
             None => self.take_behind(events, to).await,
         };
+
         let events = before(events, to);
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
+
         for Served { id, found } in served {
             self.yield_if_due().await;
             // The watcher may have been cancelled meanwhile, and a new one may have its index.
@@ -664,11 +697,13 @@ impl Core {
             else {
                 continue;
             };
+
             self.pairs += found.len();
             let wanted: Vec<usize> = found
                 .into_iter()
                 .filter(|at| *at < events.len() && watcher.wants(&events[*at]))
                 .collect();
+
             // The responses for earlier watchers may have filled the outbox.
             if wanted.is_empty() {
                 watcher.next = to.max(watcher.next);
@@ -711,6 +746,7 @@ impl Core {
             }
             self.yield_if_due().await;
         }
+
         if cancelled > 0 {
             warn!(
                 revision,
@@ -727,8 +763,10 @@ impl Core {
         let Some(watcher) = self.watchers.get_mut(id) else {
             return;
         };
+
         watcher.state = State::Dead;
         self.pairs += LISTING_PAIRS;
+
         let ended = WatchResponse {
             canceled: true,
             compact_revision: compacted,
@@ -754,9 +792,11 @@ impl Stream {
     /// Checks a create request and chooses the watch ID. A rejected request uses no ID.
     fn admit(&mut self, request: &WatchCreateRequest) -> Result<i64, &'static str> {
         let (key, end) = (&request.key, &request.range_end);
-        if !end.is_empty() && *end != [0] && key >= end {
+        let is_bounded = !end.is_empty() && *end != [0];
+        if is_bounded && key >= end {
             return Err(EMPTY_RANGE);
         }
+
         let is_taken = |id: i64| self.ids.contains_key(&id);
         let chosen = self.free.choose(request.watch_id, is_taken);
         chosen.ok_or(DUPLICATE_WATCH)

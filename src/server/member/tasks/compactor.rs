@@ -81,12 +81,14 @@ impl Periodic {
         if revision == self.last_revision || now.saturating_sub(self.last_success) < self.wait {
             return None;
         }
+
         self.wait = self.period.min(HOUR);
         Some(revision)
     }
 
     pub(crate) fn done(&mut self, revision: i64, now: Uptime) {
-        (self.last_revision, self.last_success) = (revision, now);
+        self.last_revision = revision;
+        self.last_success = now;
     }
 }
 
@@ -139,11 +141,13 @@ async fn run_periodic(member: &Member, period: Duration) {
         let Some(revision) = schedule.due(clock.uptime()) else {
             continue;
         };
+
         info!(
             revision,
             "compact-period" = %text::format_duration(period),
             "starting auto periodic compaction"
         );
+
         let start = Instant::now();
         match compact(member, revision).await {
             Ok(()) => {
@@ -176,11 +180,13 @@ async fn run_revisions(member: &Member, keep: i64) {
         let Some(revision) = schedule.due(member.store.revision()) else {
             continue;
         };
+
         info!(
             revision,
             "revision-compaction-retention" = keep,
             "starting auto revision compaction"
         );
+
         let start = Instant::now();
         match compact(member, revision).await {
             Ok(()) => {
@@ -264,22 +270,26 @@ async fn reclaim_all(
         let hash = remember_hash(node).await?;
         let start = Instant::now();
         let before = node.query_local(|machine| machine.store.compaction_finished());
+
         let finished = loop {
             if unflushed >= DELETIONS_PER_FLUSH || !node.tables().has_capacity() {
                 let tables = node.tables().clone();
                 blocking(move || tables.flush()).await?;
                 unflushed = 0;
             }
+
             let slice = Instant::now();
             let records = limits.records.min(DELETIONS_PER_FLUSH - unflushed);
             let (progress, deleted) = kv_store::reclaim_slice(node, records);
             let finished = node.query_local(|machine| machine.store.compaction_finished());
             unflushed += deleted;
             metrics::DB_COMPACTION_PAUSE.observe(slice.elapsed().as_secs_f64() * 1e3);
+
             if finished > before && node.tables().damage().is_some() {
                 remove_damaged(node.clone()).await?;
             }
             reclaimed.send_replace(finished);
+
             match progress {
                 _ if finished > before => break finished,
                 // A snapshot from another member has replaced the store's data during the deletion.
@@ -289,6 +299,7 @@ async fn reclaim_all(
                 Progress::More => tokio::time::sleep(limits.pause).await,
             }
         };
+
         let took = start.elapsed();
         metrics::DB_COMPACTION_TOTAL.observe(took.as_secs_f64() * 1e3);
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -301,6 +312,7 @@ async fn reclaim_all(
             "finished scheduled compaction"
         );
     }
+
     let finished = node.query_local(|machine| machine.store.compaction_finished());
     reclaimed.send_replace(finished);
     Ok(())
@@ -322,6 +334,7 @@ async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
     let Some(mut scan) = scan else {
         return Ok(None);
     };
+
     loop {
         let shared = node.clone();
         let (next, fed) = match blocking(move || hash_page(&shared, scan)).await {

@@ -52,6 +52,7 @@ async fn fetch_peer_hashes(member: &Member, revision: i64) -> Vec<(u64, Option<P
     if !any_live {
         return peers.into_iter().map(|(id, _)| (id, None)).collect();
     }
+
     let asked = peers.into_iter().map(|(id, urls)| async move {
         for url in urls {
             match fetch_hash(member, &url, revision).await {
@@ -75,6 +76,7 @@ async fn fetch_hash(member: &Member, url: &str, revision: i64) -> io::Result<Pee
     let mut request = Dialer::request(&target, "/members/hashkv", body)?;
     let cluster_id = member.identity().cluster_id;
     write_id(request.headers_mut(), CLUSTER_ID, cluster_id);
+
     let page = member
         .tls
         .dialer
@@ -92,12 +94,14 @@ pub(crate) async fn check_at_start(member: &Member) -> Result<(), Fault> {
     if !member.config.gates.initial_corrupt_check {
         return Ok(());
     }
+
     let id = format!("{:x}", member.identity().member_id);
     info!(
         "local-member-id" = id,
         timeout = %text::format_duration(member.config.request_timeout()),
         "starting initial corruption check"
     );
+
     let (own, _) = member.admin.hash_newest().await?;
     let mut consistent = true;
     for (peer, reported) in fetch_peer_hashes(member, own.hash_revision).await {
@@ -111,10 +115,12 @@ pub(crate) async fn check_at_start(member: &Member) -> Result<(), Fault> {
             consistent = false;
         }
     }
+
     if !consistent {
         let reason = format!("{id} found data inconsistency with peers");
         return Err(Fault::Diverged(reason));
     }
+
     info!(
         "local-member-id" = id,
         "initial corruption checking passed; no corruption"
@@ -138,6 +144,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
             }
         }
     };
+
     let compactions = async {
         let interval = if member.config.gates.compact_hash_check {
             member.config.compact_hash_check
@@ -150,6 +157,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
             compare_compactions(&member, &mut checked).await;
         }
     };
+
     tokio::select! {
         () = stop.cancelled() => {}
         () = now => {}
@@ -175,6 +183,7 @@ async fn compare_now(member: &Member) -> Result<(), Error> {
     let peers = fetch_peer_hashes(member, before.hash_revision).await;
     member.node.read_index().await?;
     let (after, current) = member.admin.hash_newest().await?;
+
     let own = member.identity().member_id;
     if let Some(id) = offender(own, (before, after, current), &peers) {
         warn!(
@@ -186,6 +195,7 @@ async fn compare_now(member: &Member) -> Result<(), Error> {
         );
         member.node.raise_alarm(AlarmType::Corrupt, id).await;
     }
+
     let checked = peers
         .iter()
         .filter(|(_, reported)| reported.is_some())
@@ -208,6 +218,7 @@ fn offender(
     if at(before) == at(after) && before.hash != after.hash {
         return Some(leader);
     }
+
     let wrong = |reported: PeerHash| {
         reported.header.revision > current
             || reported.compact_revision > after.compact_revision
@@ -227,11 +238,13 @@ async fn compare_compactions(member: &Member, checked: &mut i64) {
             .take_while(|hash| hash.hash_revision > *checked)
             .collect()
     });
+
     let mut hashes_checked = 0;
     for own in hashes {
         hashes_checked += 1;
         let peers = fetch_peer_hashes(member, own.hash_revision).await;
         let members = peers.len() + 1;
+
         let mut by_member = vec![(member.identity().member_id, u64::from(own.hash))];
         let comparable = peers.into_iter().filter_map(|(id, reported)| {
             let reported =
@@ -239,6 +252,7 @@ async fn compare_compactions(member: &Member, checked: &mut i64) {
             Some((id, u64::from(reported.hash)))
         });
         by_member.extend(comparable);
+
         let agree = by_member.iter().all(|(_, hash)| *hash == by_member[0].1);
         if agree && by_member.len() < members {
             warn!(
@@ -249,6 +263,7 @@ async fn compare_compactions(member: &Member, checked: &mut i64) {
             );
             continue;
         }
+
         if agree {
             *checked = own.hash_revision;
             info!(
@@ -257,6 +272,7 @@ async fn compare_compactions(member: &Member, checked: &mut i64) {
                 "successfully checked hash on whole cluster"
             );
         }
+
         for id in kv_raft::diverged_members(&by_member, members) {
             error!(
                 "leader-revision" = own.hash_revision,
@@ -269,6 +285,7 @@ async fn compare_compactions(member: &Member, checked: &mut i64) {
         }
         break;
     }
+
     info!(
         "number-of-hashes-checked" = hashes_checked,
         "finished compaction hash check"

@@ -26,10 +26,12 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Returns the revision to compact at instead of `requested`, so that the changes of the `--keep-history` period
 /// remain. Returns `None` if nothing can be compacted yet.
 pub(crate) async fn limit(member: &Member, requested: i64) -> Result<Option<i64>, Error> {
-    let (node, period) = (&member.node, member.config.keep_history);
+    let node = &member.node;
+    let period = member.config.keep_history;
     if period.is_zero() {
         return Ok(Some(requested));
     }
+
     let give_up = |reason: &str| {
         warn!(
             revision = requested,
@@ -40,6 +42,7 @@ pub(crate) async fn limit(member: &Member, requested: i64) -> Result<Option<i64>
     if let Some(reason) = shortage(member) {
         return give_up(reason);
     }
+
     let period_ms = period.as_millis() as i64;
     let since = node.clock().wall_ms().saturating_sub(period_ms);
     let moment = match member.store.own_moment(since).await {
@@ -49,10 +52,12 @@ pub(crate) async fn limit(member: &Member, requested: i64) -> Result<Option<i64>
     if requested > moment.newest {
         return Err(ApiError::FutureRev.into());
     }
+
     let allowed = moment.revision.max(moment.oldest);
     if requested <= allowed {
         return Ok(Some(requested));
     }
+
     let earlier = member.postponed.fetch_max(requested, Ordering::Relaxed);
     if earlier < requested {
         info!(
@@ -72,6 +77,7 @@ pub(crate) async fn continue_postponed(member: &Member) {
     if period.is_zero() {
         return std::future::pending().await;
     }
+
     let mut last = Instant::now();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -80,6 +86,7 @@ pub(crate) async fn continue_postponed(member: &Member) {
         if revision <= compacted.max(0) {
             continue;
         }
+
         if last.elapsed() >= period / 10 || shortage(member).is_some() {
             last = Instant::now();
             if let Err(error) = compactor::compact(member, revision).await {

@@ -49,6 +49,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
             }
             has_backlog |= expire_v2(&member.node, term).await;
         }
+
         let pause = if has_backlog {
             BACKLOG_PAUSE
         } else {
@@ -82,11 +83,13 @@ fn expired(node: &Node, now: Uptime, large_from: Uptime) -> LeaseExpireRequest {
         if machine.cluster.has_alarm(AlarmType::Corrupt) {
             return LeaseExpireRequest::default();
         }
+
         let is_due = |bytes| {
             now >= large_from + MEMORY_WAIT
                 || now >= large_from && bytes <= process_memory::spare_for_deletion()
         };
         let may_expire = |bytes| !is_large(bytes) || is_due(bytes);
+
         let ids = machine
             .lessor
             .expired_if(now, LEASES_PER_ENTRY, may_expire)
@@ -108,11 +111,13 @@ async fn revoke(member: &Member, term: u64, large_from: &mut Uptime) -> bool {
     if count == 0 {
         return false;
     }
+
     let bytes = member.node.query_local(|machine| {
         let ids = request.leases.iter();
         ids.map(|id| machine.lessor.deletion_bytes(LeaseId(*id)))
             .sum()
     });
+
     match member
         .node
         .propose_in(term, Command::LeaseExpire(request))
@@ -150,6 +155,7 @@ async fn expire_v2(node: &Node, term: u64) -> bool {
     if !is_due() {
         return false;
     }
+
     let expire = Command::V2Expire(V2ExpireRequest {});
     if let Err(error) = node.propose_in(term, expire).await {
         warn!(error = %error, "cannot delete expired v2 keys; retrying");
@@ -166,6 +172,7 @@ async fn checkpoint(member: &Member, term: u64) {
     if request.checkpoints.is_empty() {
         return;
     }
+
     if let Err(error) = member
         .node
         .propose_in(term, Command::LeaseCheckpoint(request))

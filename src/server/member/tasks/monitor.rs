@@ -33,6 +33,7 @@ pub(crate) async fn publish(member: &Member) {
     if version::known(member).await.is_err() || !member.node.founded().await {
         return;
     }
+
     let identity = member.identity();
     let timeout = member.config.request_timeout();
     let urls = member.config.advertise_client.iter();
@@ -42,6 +43,7 @@ pub(crate) async fn publish(member: &Member) {
         member.config.name,
         urls.join(" ")
     );
+
     let command = Command::ClusterMemberAttrSet(ClusterMemberAttrSetRequest {
         member_id: identity.member_id,
         member_attributes: Some(Attributes {
@@ -49,6 +51,7 @@ pub(crate) async fn publish(member: &Member) {
             client_urls: urls,
         }),
     });
+
     let mut next_attempt = Instant::now() + PUBLISH_INTERVAL;
     while let Err(error) = member.propose(command.clone()).await {
         warn!(
@@ -61,6 +64,7 @@ pub(crate) async fn publish(member: &Member) {
         tokio::time::sleep_until(next_attempt).await;
         next_attempt = Instant::now() + PUBLISH_INTERVAL;
     }
+
     info!(
         "local-member-id" = format!("{:x}", identity.member_id),
         "local-member-attributes" = described,
@@ -81,10 +85,12 @@ pub(crate) fn describe(member: &Member, last_repair_ms: Option<i64>) {
     metrics::SERVER_ID.with_label_values(&[&id]).set(1);
     metrics::QUOTA.set(member.config.quota.reported());
     metrics::DATA_REPLACED.set(last_repair_ms.unwrap_or_default() / 1000);
+
     // Export the two metric series of the v2 store from the start. etcd always has them, because it uses its v2 store
     // at startup.
     metrics::STORE_READS.with_label_values(&["getRecursive"]);
     metrics::STORE_WRITES.with_label_values(&["set"]);
+
     for (name, stage, is_on) in &member.config.gates.reported {
         metrics::FEATURE_ENABLED
             .with_label_values(&[name, stage])
@@ -98,6 +104,7 @@ pub(crate) async fn watch_files(stop: CancellationToken) {
         let (open, limit) = resource_usage::files();
         metrics::FD_USED.set(open as i64);
         metrics::FD_LIMIT.set(i64::try_from(limit).unwrap_or(i64::MAX));
+
         if open >= limit / 5 * 4 {
             warn!(
                 "used-file-descriptors" = open,
@@ -105,6 +112,7 @@ pub(crate) async fn watch_files(stop: CancellationToken) {
                 "80% of file descriptors are used"
             );
         }
+
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(FILES_INTERVAL) => {}
@@ -122,6 +130,7 @@ pub(crate) async fn watch_memory(node: Node, stop: CancellationToken) {
             KEPT_TIME
         };
         node.evict_idle_history(Uptime(node.clock().uptime().0.saturating_sub(kept)));
+
         let expiry = node.query_local(|machine| machine.reserved_bytes());
         process_memory::reserve(expiry);
         node.tables().buffered() as usize
@@ -137,9 +146,11 @@ pub(crate) async fn defragment_at_start(member: &Arc<Member>) {
     if threshold == 0 {
         return;
     }
+
     let tables = member.node.tables().clone();
     let done = blocking(move || {
-        let (disk, live) = (tables.size(), tables.live());
+        let disk = tables.size();
+        let live = tables.live();
         let free = disk.saturating_sub(live);
         if free < threshold {
             info!(
@@ -152,6 +163,7 @@ pub(crate) async fn defragment_at_start(member: &Arc<Member>) {
         }
         tables.defragment()
     });
+
     if let Err(fault) = done.await {
         warn!(error = %fault, "cannot defragment the storage at startup; run `kv ctl defrag` later");
     }

@@ -30,6 +30,7 @@ pub(crate) async fn watch(member: Arc<Member>, stop: CancellationToken) {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
+
         match leaderless.observe(member.node.has_leader(), start.elapsed()) {
             Some(Report::Missing(since)) => Reachability::of(&member).log(since),
             Some(Report::Restored(after)) => info!(
@@ -63,6 +64,7 @@ impl Leaderless {
             let before = std::mem::take(self);
             return before.warned_at.map(|_| Report::Restored(before.since));
         }
+
         self.since += passed;
         let due = match self.warned_at {
             Some(warned_at) => warned_at + WARN_INTERVAL,
@@ -84,7 +86,8 @@ struct Reachability {
 
 impl Reachability {
     fn of(member: &Member) -> Reachability {
-        let (node, own) = (&member.node, member.identity().member_id);
+        let node = &member.node;
+        let own = member.identity().member_id;
         let (reached, missing): (Vec<_>, Vec<_>) = node.query_local(|machine| {
             let voters = machine.cluster.voters().map(|voter| {
                 let name = match voter.name.as_str() {
@@ -96,6 +99,7 @@ impl Reachability {
             });
             voters.partition(|(reached, _)| *reached)
         });
+
         let names =
             |voters: Vec<(bool, String)>| voters.into_iter().map(|(_, name)| name).collect();
         Reachability {

@@ -41,6 +41,7 @@ fn decide(
     if target.is_some() {
         return target.filter(|target| current != Some(*target));
     }
+
     let all: Option<Vec<Version>> = members.iter().copied().collect();
     let common = all.and_then(|all| all.into_iter().min());
     match current {
@@ -62,6 +63,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
         {
             warn!(error = %error, "failed to set the cluster version");
         }
+
         let interval = match known {
             true if is_downgrading(&member) => {
                 let wanted = member.config.downgrade_check;
@@ -87,8 +89,10 @@ fn is_downgrading(member: &Member) -> bool {
 async fn update_version(member: &Member, may_wait: bool) -> Result<(), Error> {
     let own = member.identity().member_id;
     let cluster = member.node.cluster();
-    let (current, downgrade) = (read(cluster.version()), cluster.downgrade());
+    let current = read(cluster.version());
+    let downgrade = cluster.downgrade();
     let target = read(&downgrade.target_version).filter(|_| downgrade.enabled);
+
     let versions = cluster.members().map(|known| known.id).map(|id| {
         if id == own {
             read(CLUSTER_VERSION)
@@ -101,14 +105,16 @@ async fn update_version(member: &Member, may_wait: bool) -> Result<(), Error> {
         }
     });
     let versions: Vec<Option<Version>> = versions.collect();
-    let is_over = versions.iter().all(|version| *version == target);
-    if target.is_some() && is_over && is_downgrading(member) {
+
+    let has_reached_target = target.is_some() && versions.iter().all(|version| *version == target);
+    if has_reached_target && is_downgrading(member) {
         member
             .propose(Command::DowngradeInfoSet(DowngradeInfoSetRequest::default()))
             .await?;
         info!("the cluster has been downgraded");
         return Ok(());
     }
+
     let Some((major, minor)) = decide(current, &versions, target, may_wait) else {
         return Ok(());
     };
@@ -124,10 +130,12 @@ async fn update_version(member: &Member, may_wait: bool) -> Result<(), Error> {
             "updating cluster version using v3 API"
         ),
     }
+
     let request = ClusterVersionSetRequest {
         ver: format!("{version}.0"),
     };
     member.propose(Command::ClusterVersionSet(request)).await?;
+
     if current.is_none() {
         info!(
             "cluster-id" = format!("{:x}", member.identity().cluster_id),
@@ -154,12 +162,14 @@ pub(crate) async fn follow(member: Arc<Member>, stop: CancellationToken) {
             announce(&member, &last, &version);
             last = version;
         }
+
         tokio::select! {
             () = stop.cancelled() => return,
             changed = applied.changed() => if changed.is_err() {
                 return;
             },
         }
+
         // Sleep between checks instead of checking after every applied entry: the cluster version rarely changes.
         if !last.is_empty() {
             tokio::select! {
@@ -185,12 +195,14 @@ fn announce(member: &Member, last: &str, version: &str) {
         "enabled capabilities for version"
     );
     info!("cluster-version" = version, "cluster version is updated");
+
     if !last.is_empty() {
         metrics::CLUSTER_VERSION.with_label_values(&[last]).set(0);
     }
     metrics::CLUSTER_VERSION
         .with_label_values(&[version])
         .set(1);
+
     let downgrade = member.node.cluster().downgrade();
     if downgrade.enabled && !last.is_empty() {
         info!(

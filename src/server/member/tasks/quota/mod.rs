@@ -86,10 +86,12 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
         metrics::QUOTA_RECOVERY_TIME.set(NEVER);
         return stop.cancelled().await;
     };
+
     // Export the series from the start, so that Prometheus sees the first action as an increase.
     for action in [Action::Compact, Action::Defragment, Action::Disarm] {
         metrics::QUOTA_RECOVERIES.with_label_values(&[action.label()]);
     }
+
     let mut recovery = Recovery::new(member.clone(), quota);
     let work = async {
         loop {
@@ -139,10 +141,12 @@ impl Recovery {
         while self.aged(1, now).is_some() {
             self.seen.pop_front();
         }
+
         let node = self.member.node.clone();
         if !node.has_leader() || node.cluster().has_alarm(AlarmType::Corrupt) {
             return Ok(None);
         }
+
         let before = node.size();
         let action = if self.disarm(now).await? {
             Action::Disarm
@@ -157,6 +161,7 @@ impl Recovery {
             metrics::QUOTA_RECOVERY_TIME.set(self.forecast(now).await?);
             return Ok(None);
         };
+
         let counter = metrics::QUOTA_RECOVERIES.with_label_values(&[action.label()]);
         counter.inc();
         warn!(
@@ -178,6 +183,7 @@ impl Recovery {
         let node = &self.member.node;
         let has_space = self.has_alarm() && !self.reaches(node.size(), CLEAR_PERCENT);
         self.has_space_since = has_space.then(|| self.has_space_since.unwrap_or(now));
+
         let is_due = |since| now.saturating_sub(since) >= CLEAR_AFTER;
         let cluster = node.cluster();
         let cleared = cluster.full_members().find(|id| {
@@ -190,6 +196,7 @@ impl Recovery {
         let Some(member_id) = cleared else {
             return Ok(false);
         };
+
         let request = AlarmRequest {
             action: AlarmAction::Deactivate as i32,
             member_id,
@@ -212,12 +219,14 @@ impl Recovery {
         if now < self.next_compaction || !is_large() {
             return Ok(false);
         }
+
         // Deleted records count as live until they are flushed.
         let tables = node.tables().clone();
         blocking(move || tables.flush()).await?;
         if !is_large() {
             return Ok(false);
         }
+
         let kept_from = node.clock().wall_ms() - KEPT_HISTORY.as_millis() as i64;
         let moment = self.member.store.own_moment(kept_from).await?;
         let half = (moment.oldest + 1).midpoint(moment.newest);
@@ -232,6 +241,7 @@ impl Recovery {
         if revision <= moment.oldest || moment.oldest > reclaimed.max(1) {
             return Ok(false);
         }
+
         let live = node.tables().live();
         let worthwhile = match self.excess(live) {
             0 => self
@@ -244,11 +254,13 @@ impl Recovery {
             self.next_compaction = now + PAUSE;
             return Ok(false);
         }
+
         let request = CompactionRequest::at(revision);
         match self.member.propose(Command::Compaction(request)).await {
             Err(Error::Api(ApiError::Compacted)) => return Ok(false),
             compacted => compacted?,
         };
+
         self.is_compacting = revision < limit;
         if !self.is_compacting {
             self.next_compaction = now + PAUSE;
@@ -262,12 +274,13 @@ impl Recovery {
         let tables = self.member.node.tables().clone();
         let size = tables.size();
         let unused = size.saturating_sub(tables.live());
-        if now < self.next_defragmentation
-            || !self.reaches(size, HIGH_PERCENT)
-            || unused < self.share(GAIN_PERCENT) && !(1..=unused).contains(&self.excess(size))
-        {
+        let is_worthwhile =
+            || unused >= self.share(GAIN_PERCENT) || (1..=unused).contains(&self.excess(size));
+        let is_due = now >= self.next_defragmentation && self.reaches(size, HIGH_PERCENT);
+        if !is_due || !is_worthwhile() {
             return Ok(false);
         }
+
         self.next_defragmentation = now + PAUSE;
         blocking(move || tables.defragment()).await?;
         Ok(true)
@@ -275,14 +288,18 @@ impl Recovery {
 
     /// Returns about how many seconds this member needs to clear its alarm, [`NEVER`], or 0 if there is no alarm.
     async fn forecast(&mut self, now: Uptime) -> Result<i64, Error> {
-        let (node, revision) = (self.member.node.clone(), self.member.store.revision());
+        let node = self.member.node.clone();
+        let revision = self.member.store.revision();
         if !node.cluster().has_alarm(AlarmType::Nospace) {
             return Ok(0);
         }
+
         let excess = self.excess(node.tables().live());
-        if !self.has_alarm() || excess > 0 && self.gain(revision).await? < excess {
+        let needs_operator = !self.has_alarm() || excess > 0 && self.gain(revision).await? < excess;
+        if needs_operator {
             return Ok(NEVER);
         }
+
         let written = self.seen.iter().find(|(_, seen)| *seen == revision);
         let freed = match excess {
             0 => self.next_defragmentation,
@@ -301,11 +318,13 @@ impl Recovery {
         if let Some(gain) = self.gains.get(&key) {
             return Ok(*gain);
         }
+
         let gain = match blocking(move || obsolete_bytes(&node, revision)).await {
             // Damage must not keep the member full.
             Err(fault) if fault.is_damage() => u64::MAX,
             gain => gain?,
         };
+
         if self.gains.len() == 2 {
             self.gains.pop_first();
         }
@@ -325,7 +344,8 @@ impl Recovery {
     }
 
     fn has_alarm(&self) -> bool {
-        let (own, cluster) = (self.member.identity().member_id, self.member.node.cluster());
+        let own = self.member.identity().member_id;
+        let cluster = self.member.node.cluster();
         cluster.full_members().any(|id| id == own)
     }
 
@@ -361,7 +381,8 @@ fn obsolete_bytes(node: &Node, revision: i64) -> Result<u64, Fault> {
     let mut bytes = 0;
     for page in tables::pages(&**node.tables(), Table::Revisions) {
         for (key, value) in page? {
-            let (size, record) = (RECORD_OVERHEAD + value.len(), Record::parse(&key, value)?);
+            let size = RECORD_OVERHEAD + value.len();
+            let record = Record::parse(&key, value)?;
             if !node.query_local(|machine| machine.store.survives_compaction(&record, revision)) {
                 bytes += size as u64;
             }
