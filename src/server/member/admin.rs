@@ -162,7 +162,8 @@ impl Admin {
 
         let mut hash = 0;
         while !walk.done {
-            let (tables, pin) = (node.tables().clone(), pin.clone());
+            let tables = node.tables().clone();
+            let pin = pin.clone();
             let step = move || {
                 let (table, pairs) = walk.step(&*tables, &pin)?;
                 for (key, value) in pairs.iter().filter(|_| table != Table::Meta) {
