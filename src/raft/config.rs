@@ -65,6 +65,7 @@ pub(crate) fn config(timing: &Timing) -> Result<Config, Fault> {
         allow_log_reversion: None,
         ..Config::default()
     };
+
     let refuse = |error: openraft::ConfigError| {
         Fault::Misconfigured(reason!(
             "invalid --heartbeat-interval={heartbeat} with --election-timeout={election}: {error}; use an election \

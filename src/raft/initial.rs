@@ -54,6 +54,7 @@ impl InitialCluster {
                 format!("couldn't find local name {name:?} in the initial cluster configuration");
             return Err(Reason::new(LocalCause::NameNotListed, text));
         }
+
         let mut seen = BTreeSet::new();
         if !members.values().flatten().all(|url| seen.insert(url)) {
             let members = canonical(members);
@@ -66,9 +67,11 @@ impl InitialCluster {
     pub fn check_advertised(&self, name: &str, advertised: &[Url]) -> Result<(), Reason> {
         let listed = &self.check(name)?[name];
         let of_member = |urls| canonical(&BTreeMap::from([(name.to_string(), urls)]));
-        let (mut missing, mut extra) = (listed.clone(), advertised.to_vec());
+        let mut missing = listed.clone();
+        let mut extra = advertised.to_vec();
         missing.retain(|url| !advertised.contains(url));
         extra.retain(|url| !listed.contains(url));
+
         if !missing.is_empty() {
             return Err(reason!(
                 "--initial-cluster has {} but missing from --initial-advertise-peer-urls={}",
@@ -140,6 +143,7 @@ impl InitialFlags {
     pub(crate) fn founders(&self) -> Result<Plan, Fault> {
         let members = self.cluster.check(&self.name);
         let members = members.map_err(Fault::Misconfigured)?;
+
         // The first entry must be identical on all founders, but their flags may name each other differently.
         // So names are left empty, and each member publishes its own later.
         let is_alone = members.len() == 1;
@@ -151,6 +155,7 @@ impl InitialFlags {
             if *name == self.name {
                 own = id;
             }
+
             let peer = Peer {
                 peer_urls,
                 name: if is_alone {
@@ -166,6 +171,7 @@ impl InitialFlags {
                 )));
             }
         }
+
         let ids: Vec<u64> = by_id.keys().copied().collect();
         Ok(Plan {
             identity: Identity {

@@ -72,10 +72,12 @@ impl Tail {
             let machine = self.state.machine.read();
             (machine.store.past(from, upto), machine.store.compacted())
         };
+
         // Try the in-memory history first, even for compacted revisions. The exception is the compaction revision
         // itself, which is read from the store. The store keeps all changes of that revision, including deletions.
         let recent = (from != compacted).then(|| self.recent(from, upto, revisions, bytes));
         let tables = self.state.tables.clone();
+
         async move {
             if let Some((events, next)) = recent.flatten() {
                 return Ok(PastEvents::Events(events, next));
@@ -83,6 +85,7 @@ impl Tail {
             let Ok(past) = past else {
                 return Ok(PastEvents::Compacted(compacted));
             };
+
             blocking(move || {
                 let mut past = past.within(memory);
                 Ok(match past.read(&*tables, revisions, bytes)? {
@@ -109,12 +112,16 @@ impl Tail {
     ) -> Option<(Vec<Arc<Event>>, i64)> {
         let recent_changes = &self.state.recent_changes;
         let changes = recent_changes.read(&mut (from - 1), revisions).ok()?;
-        let (mut events, mut next, mut size) = (Vec::new(), from, 0);
+
+        let mut events = Vec::new();
+        let mut next = from;
+        let mut size = 0;
         for change in changes {
             if change.revision > upto || size > bytes {
                 break;
             }
             size += change.bytes();
+
             // Skip the events before revision `from`. One change can span several revisions: if several leases expire
             // together, each gets its own.
             let later = change

@@ -197,7 +197,9 @@ pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
 
 /// Combines the replies of the addresses of `--join`. A cluster outweighs a refusal, and that outweighs a missing answer.
 pub(super) fn combine(replies: Vec<Reply>) -> Reply {
-    let (mut clusters, mut doubt, mut reasons) = (Vec::new(), None, Vec::new());
+    let mut clusters = Vec::new();
+    let mut doubt = None;
+    let mut reasons = Vec::new();
     for reply in replies {
         match reply {
             Reply::Clusters(found) => clusters.extend(found),
@@ -206,6 +208,7 @@ pub(super) fn combine(replies: Vec<Reply>) -> Reply {
             _ => doubt = doubt.or(Some(reply)),
         }
     }
+
     clusters.sort_by_key(|roster| (roster.cluster_id, roster.incarnation));
     // A member that lags may not know the leader, so keep the members of all lists.
     clusters.dedup_by(|next, kept| {
@@ -217,6 +220,7 @@ pub(super) fn combine(replies: Vec<Reply>) -> Reply {
         }
         is_same
     });
+
     if clusters.is_empty() {
         return doubt.unwrap_or(Reply::NoCluster(reasons.join("; ")));
     }

@@ -99,40 +99,48 @@ pub struct Admission<'a> {
 impl Admission<'_> {
     /// Returns the state for [`repair::start`]. Changes no file except the note of a repair.
     pub async fn identify(mut self) -> Result<InitialState, Fault> {
-        let (options, clock) = (self.options, &self.environment.clock);
+        let options = self.options;
+        let clock = &self.environment.clock;
         let repair = Repair::new(
             self.environment.disk.clone(),
             &options.data_dir,
             options.wal_dir.as_deref(),
         );
+        let is_sole_founder = |plan: Plan| plan.members.len() == 1;
+        let is_alone =
+            self.mode != Mode::Join && options.initial.founders().is_ok_and(is_sole_founder);
         let flags = Flags {
             mode: self.mode,
-            is_alone: self.mode != Mode::Join
-                && options
-                    .initial
-                    .founders()
-                    .is_ok_and(|plan| plan.members.len() == 1),
+            is_alone,
             has_own_token: options.initial.token != InitialFlags::default().token,
         };
+
         // With a random ID, no other member relies on votes or entries that this one has lost. All attempts to join use
         // the same one, so a lost response does no harm.
         let new_id = fastrand::u64(1..u64::MAX);
         let start = Instant::now();
-        let (mut files, mut reply, mut log_at) = (Files::Empty, Reply::NotAsked, start);
+        let mut files = Files::Empty;
+        let mut reply = Reply::NotAsked;
+        let mut log_at = start;
         let mut listener: Option<Result<_, _>> = None;
+
         loop {
             // After each pause, read the disk again: `--init` may have run beside this process.
             if let Reply::NotAsked = reply {
                 files = repair.files(&options.initial, clock.wall_ms())?;
             }
+
             if files == Files::Empty && matches!(reply, Reply::OtherToken(_)) {
                 warn!("{OTHER_TOKEN}");
             }
+
             let has_no_cluster = matches!(reply, Reply::NoCluster(_));
             let action = decide(files, flags, reply);
+
             // A waiting member answers that it has no data, or `--init` could not tell it from one that loads its data.
             let is_waiting = matches!(action, Action::Wait(_) | Action::Ask(Question::Clusters));
             listener = is_waiting.then(|| listener.unwrap_or_else(|| self.port.listen(None)));
+
             reply = match action {
                 Action::Ask(question) => {
                     let asked = self.ask(question, files, new_id).await;
@@ -180,7 +188,8 @@ impl Admission<'_> {
         files: Files,
         new_id: u64,
     ) -> Result<Reply, Reason> {
-        let (port, connect) = (self.port, self.environment.connect.clone());
+        let port = self.port;
+        let connect = self.environment.connect.clone();
         let state = match question {
             Question::Clusters => {
                 return Ok(combine(port.clusters().await));
@@ -204,6 +213,7 @@ impl Admission<'_> {
                 joiner.join(known, port, wait.unwrap_or_default()).await?
             }
         };
+
         Ok(match state {
             InitialState::New => Reply::NotFounded,
             InitialState::Existing(None) => Reply::Founded,
@@ -242,13 +252,16 @@ impl Admission<'_> {
     }
 
     async fn check_removal(&self, own: Identity) -> Reply {
-        let (found, connect) = (self.port.find().await, self.environment.connect.clone());
+        let found = self.port.find().await;
+        let connect = self.environment.connect.clone();
+
         // Another member at this address is no proof of a removal: the reporting member may not know `own` yet.
         let others = match &found {
             Ok(known) if known.own == own => None,
             Ok(known) => Some(Newcomer::new(known.own, known.members.clone(), connect)),
             Err(_) => self.founder().ok(),
         };
+
         match others {
             Some(others) if others.is_rejected(own).await => {
                 found.map_or(Reply::Removed, Reply::Listed)
@@ -263,12 +276,14 @@ impl Admission<'_> {
         files: Files,
         member_id: u64,
     ) -> Result<Reply, Reason> {
-        let (initial, cluster_id) = (&self.options.initial, roster.cluster_id);
+        let initial = &self.options.initial;
+        let cluster_id = roster.cluster_id;
         let peer_urls = Vec::from_iter(initial.advertise_peer_urls.iter().map(Url::to_string));
         let former = roster.members.iter().find(|member| {
             let has_run = !member.client_urls.is_empty();
             has_run && member.peer_urls.iter().any(|url| peer_urls.contains(url))
         });
+
         let own = Identity {
             cluster_id,
             member_id,
@@ -282,9 +297,11 @@ impl Admission<'_> {
             members,
             self.environment.connect.clone(),
         ));
+
         // The leader checks that it reaches this member.
         let _listener = self.port.listen(Some(newcomer.clone()))?;
         let _decided = newcomer.decided.drop_guard_ref();
+
         match (files, former) {
             (Files::EmptyLog(admitted), _) if !newcomer.is_rejected(admitted).await => {
                 return Ok(Reply::Admitted(admitted));
@@ -294,6 +311,7 @@ impl Admission<'_> {
             }
             _ => {}
         }
+
         let join = Join {
             name: initial.name.clone(),
             peer_urls,
@@ -325,6 +343,7 @@ pub async fn initialize(mut options: Options, environment: Environment) -> Resul
         .iter()
         .map(|url| format!("{}={url}", initial.name));
     initial.cluster = InitialCluster::parse(&Vec::from_iter(urls).join(","));
+
     // The IDs follow from the token. A second cluster at the same address must get other ones.
     initial.token = fastrand::u64(..).to_string();
     let plan = initial.founders()?;

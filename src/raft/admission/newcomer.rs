@@ -162,6 +162,7 @@ impl Newcomer {
             known.insert(id, urls.join(","));
         }
         others.remove(&own.member_id);
+
         Newcomer {
             own,
             others,
@@ -204,6 +205,7 @@ impl Newcomer {
 
     async fn answer(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
         self.note_non_founder(!self.others.contains(&from));
+
         let (read, mut write) = tokio::io::split(wire);
         let mut frames = Frames::new(read);
         let mut out = BytesMut::new();
@@ -227,10 +229,12 @@ impl Newcomer {
                     ..Refusal::default()
                 })
             };
+
             let answer = Some(answer);
             write_frame(&mut out, number, &PeerResponse { answer });
             send(&mut write, &out).await?;
             out.clear();
+
             if greets {
                 self.note_waiting(from);
             }
@@ -272,36 +276,42 @@ impl Newcomer {
         let mut reason = String::new();
         let mut doubts = BTreeSet::new();
         let mut absent = BTreeSet::new();
-        // The founders at whose addresses a cluster with another ID runs, and whether that cluster is unrelated.
-        let (mut mismatched, mut is_unrelated) = (BTreeSet::new(), false);
+        // The founders at whose addresses a cluster with another ID runs.
+        let mut mismatched = BTreeSet::new();
+        // True if that cluster is unrelated to this member.
+        let mut is_unrelated = false;
+
         loop {
             let missing = &self.others - &*self.waiting.lock();
             let waited = start.elapsed();
             let is_majority = missing.len() * 2 < self.others.len() + 1;
             let has_doubts = !doubts.is_empty() || !mismatched.is_empty() && !is_unrelated;
             let is_enough = is_majority && missing.is_subset(&absent) && !has_doubts;
+            let has_founders = missing.is_empty() || is_enough;
+            let awaits_callers = self.is_alone() && waited < self.alone_timeout;
             if self.met_non_founder.load(Ordering::Relaxed) {
                 // Wait for the other founders before giving up this identity. This founder may just be late: an added
                 // member can connect before the other founders have responded.
                 if missing.is_empty() || waited >= STRANGER_TIMEOUT {
                     return Ok(InitialState::Existing(None));
                 }
-            } else if (missing.is_empty() || is_enough)
-                && (!self.is_alone() || waited >= self.alone_timeout)
-            {
+            } else if has_founders && !awaits_callers {
                 return Ok(InitialState::New);
             }
+
             tokio::select! {
                 Some((id, answer)) = greetings.next() => {
                     let kind = answer.as_ref().map_err(io::Error::kind).err();
                     if kind == Some(io::ErrorKind::PermissionDenied) && mismatched.insert(id) {
-                        (log_at, is_unrelated) = (Instant::now(), false);
+                        log_at = Instant::now();
+                        is_unrelated = false;
                     }
                     if kind != Some(io::ErrorKind::TimedOut) && start.elapsed() >= FOUNDERS_TIMEOUT {
                         absent.insert(id);
                     } else {
                         absent.remove(&id);
                     }
+
                     match self.handle_greeting(id, answer).await {
                         Verdict::Granted => return Ok(InitialState::Existing(Some(self.own))),
                         Verdict::KnownMember | Verdict::Gone => return Ok(InitialState::Existing(None)),
@@ -327,6 +337,7 @@ impl Newcomer {
                         );
                         continue;
                     }
+
                     // The flags describe another ID if the cluster was restored, or was founded by other members.
                     match port.find().await {
                         Ok(known) if known.own.cluster_id != self.own.cluster_id && self.has_token_of(&known) => {
@@ -371,6 +382,7 @@ impl Newcomer {
                 } else {
                     format!("the process at the address of member {id:x} has another ID, {there:x}")
                 };
+
                 if greeting.voted && !ahead {
                     Verdict::Doubt(why)
                 } else {
@@ -418,6 +430,7 @@ impl Newcomer {
         let until = start + wait + JOIN_TIMEOUT;
         let mut log_at = start + LOG_INTERVAL;
         let mut known = Ok(known);
+
         loop {
             let reason = match known {
                 Err(reason) => reason,
@@ -432,6 +445,7 @@ impl Newcomer {
                         Verdict::KnownMember => (self.own, self.replace(&former).await),
                         verdict => (own, verdict),
                     };
+
                     match verdict {
                         Verdict::Granted => {
                             if identity != own {
@@ -451,6 +465,7 @@ impl Newcomer {
                     }
                 }
             };
+
             if Instant::now() >= until {
                 let text = format!(
                     "cannot join the cluster: {reason}. A majority of its members must run. If most of them have lost their \
@@ -462,6 +477,7 @@ impl Newcomer {
                 log_at += LOG_INTERVAL;
                 warn!(%reason, "cannot join the cluster yet; trying again");
             }
+
             sleep((start.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE)).await;
             known = port.find().await;
         }
@@ -488,6 +504,7 @@ impl Newcomer {
             ..MemberChange::default()
         };
         let mut answers = self.ask_all(own, Lane::Control, Ask::Change(change));
+
         let mut reason = "no other member responds".to_string();
         let mut is_refused = false;
         while let Some(answer) = answers.next().await {
@@ -501,7 +518,10 @@ impl Newcomer {
                     // members.
                     Some(ApiError::Unhealthy) => return Verdict::Open(refusal.reason),
                     // A refusal is more informative than a connection error, so keep it as the reason.
-                    _ => (reason, is_refused) = (refusal.reason, true),
+                    _ => {
+                        reason = refusal.reason;
+                        is_refused = true;
+                    }
                 },
                 Ok(_) => reason = "unexpected response".into(),
                 Err(error) if !is_refused => reason = error.to_string(),
@@ -514,7 +534,8 @@ impl Newcomer {
     /// Asks the leader to add this member. Sends the request to all members, because the leader is unknown.
     pub(super) async fn ask_to_join(&self, join: Join) -> Reply {
         let mut answers = self.ask_all(self.own, Lane::Control, Ask::Join(join));
-        let (mut from_leader, mut failures) = (None, Vec::new());
+        let mut from_leader = None;
+        let mut failures = Vec::new();
         while let Some(answer) = answers.next().await {
             match answer {
                 Ok(Answer::Joined(joined)) if joined.obstacle.is_none() => {
@@ -537,6 +558,7 @@ impl Newcomer {
                 Err(error) => failures.push(error.to_string()),
             }
         }
+
         match from_leader {
             Some(Obstacle::Rejected(reason)) => Reply::Refused(reason.into()),
             Some(Obstacle::Wait(reason)) => Reply::Later(reason.into()),

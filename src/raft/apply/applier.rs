@@ -121,11 +121,11 @@ impl Applier {
             if let Err(fault) = self.apply_before(end.unwrap_or(0)).await {
                 return self.fatal.stop(&fault);
             }
+
             for committed in received.drain(..) {
-                committed
-                    .responders
-                    .into_iter()
-                    .for_each(|responder| responder.send(()));
+                for responder in committed.responders {
+                    responder.send(());
+                }
                 if let Some(applied) = committed.applied {
                     applied.send(()).ok();
                 }
@@ -136,12 +136,11 @@ impl Applier {
     /// Applies the entries before index `end`, which must be committed.
     pub(crate) async fn apply_before(&self, end: u64) -> Result<(), Fault> {
         let state = &self.state;
-        let mut next = state
-            .machine
-            .read()
-            .applied()
-            .map_or(0, |last| last.index + 1);
-        let (mut run, mut values) = (VecDeque::new(), None);
+        let applied = state.machine.read().applied();
+        let mut next = applied.map_or(0, |last| last.index + 1);
+
+        let mut run = VecDeque::new();
+        let mut values = None;
         while next < end || !run.is_empty() {
             if run.is_empty() {
                 let failed = |reason: String| {
@@ -152,6 +151,7 @@ impl Applier {
                 let last = run.back().ok_or_else(|| failed("it is missing".into()))?;
                 next = last.log_id.index() + 1;
             }
+
             match self.run(&mut run, values.take())? {
                 None if next >= end => break,
                 Some(Pause::Load(missing)) => {
@@ -168,6 +168,7 @@ impl Applier {
                 // The watch hub must read the changes of a run before later ones evict them.
                 None | Some(Pause::Yield) => tokio::task::yield_now().await,
             }
+
             if state.tables.has_ended() {
                 // Nothing is lost, because the entries are in the log. A failure of the tables was already logged.
                 return Err(Fault::Stopped("the storage engine is closed".into()));
@@ -184,9 +185,13 @@ impl Applier {
         mut values: Option<Values>,
     ) -> Result<Option<Pause>, Fault> {
         let state = &*self.state;
-        let (mut outcome, mut pause) = (Outcome::default(), None);
+        let mut outcome = Outcome::default();
+        let mut pause = None;
         let start = self.clock.uptime();
-        let (changed, _evicted);
+
+        let changed;
+        // Freeing the evicted changes can take long, so they outlive the lock.
+        let _evicted;
         {
             let mut machine = state.machine.write();
             while let Some(entry) = items.front() {
@@ -198,6 +203,7 @@ impl Applier {
                 if pause.is_some() {
                     break;
                 }
+
                 state
                     .hashes
                     .note(entry.log_id.index(), machine.state_hash());
@@ -208,11 +214,13 @@ impl Applier {
                 items.is_empty(),
                 "a run leaves entries unapplied if and only if it pauses"
             );
+
             changed = !outcome.changes.is_empty();
             assert!(
                 outcome.applied || !changed,
                 "a run with changes publishes them"
             );
+
             // Publish the new state only after the waiters of the applied entries were collected. Publishing a new term
             // makes `take_lost` propose again every proposal that still has a waiter from an earlier term, which would
             // apply these proposals twice.
@@ -224,6 +232,7 @@ impl Applier {
             };
             _evicted = outcome.applied.then(|| self.publish(&machine, push));
         }
+
         for (waiter, result) in outcome.answers {
             // Ignore a send error: the caller may have cancelled the request.
             waiter.send(result).ok();
@@ -232,6 +241,7 @@ impl Applier {
             // Ignore a send error: the receiver is dropped when the node stops.
             self.out_of_space.send(answer).ok();
         }
+
         // Watchers are woken last, so that many of them do not delay the response to the writer.
         if changed {
             state.recent_changes.notify();
@@ -250,13 +260,15 @@ impl Applier {
         machine: &Machine,
         extend: impl FnOnce(&RecentChanges) -> T,
     ) -> T {
-        let (state, last) = (&self.state, machine.applied().unwrap_or_default());
+        let state = &self.state;
+        let last = machine.applied().unwrap_or_default();
         self.log.set_applied(last.index);
         if !Arc::ptr_eq(&state.cluster.load(), &machine.cluster) {
             state.cluster.store(machine.cluster.clone());
         }
         send_if_changed(&state.compacted, machine.store.compacted());
         send_if_changed(&state.auth, machine.auth.epoch());
+
         let result = extend(&state.recent_changes);
         send_if_changed(&state.term, last.term);
         state.applied.send_replace(Applied {
@@ -279,12 +291,14 @@ impl Applier {
         if !self.state.tables.has_capacity() {
             return Ok(Some(Pause::Full));
         }
+
         let context = Context {
             index: entry.log_id.index(),
             term: entry::term(&entry.log_id),
             now: self.clock.uptime(),
             size: self.state.tables.size(),
         };
+
         let payload = &entry.payload;
         let writes = match (&payload.batch, &payload.membership) {
             (Some(batch), None) => {
@@ -297,8 +311,12 @@ impl Applier {
             (None, membership) => {
                 let before = membership.as_ref().map(|_| machine.cluster.clone());
                 let record = membership.as_ref().map(entry::membership_record);
-                let number = payload.incarnation;
-                let writes = machine.skip(context, record.as_ref(), number, payload.revision);
+                let writes = machine.skip(
+                    context,
+                    record.as_ref(),
+                    payload.incarnation,
+                    payload.revision,
+                );
                 if payload.revision != 0 {
                     outcome.changes.clear();
                     outcome.gap = Some(AppliedChange {
@@ -308,6 +326,7 @@ impl Applier {
                         events: Vec::new(),
                     });
                 }
+
                 if let Some(before) = before {
                     self.log_member_changes(&before, &machine.cluster);
                 }
@@ -319,6 +338,7 @@ impl Applier {
                 return Err(Fault::Unsupported(format!("{place} {reason}")));
             }
         };
+
         self.state.tables.write(writes, context.index);
         outcome.applied = true;
         Ok(None)
@@ -341,6 +361,7 @@ impl Applier {
             "each proposal has one outcome"
         );
         self.record_duration(batch, self.clock.uptime().saturating_sub(start));
+
         for (proposal, result) in proposals.iter().zip(effect.outcomes) {
             let waiter = self.waiters.take(proposal);
             let ranges = result.ranges;
@@ -353,6 +374,7 @@ impl Applier {
                     events: result.events,
                 });
             }
+
             match (waiter, result.out_of_space) {
                 (Some(waiter), false) => outcome.answers.push((waiter, reply)),
                 (None, false) => {}
@@ -362,6 +384,7 @@ impl Applier {
                 }
             }
         }
+
         Ok(effect.writes)
     }
 
@@ -369,6 +392,7 @@ impl Applier {
     fn log_member_changes(&self, before: &Cluster, now: &Cluster) {
         let cluster = format!("{:x}", self.identity.cluster_id);
         let own = format!("{:x}", self.identity.member_id);
+
         for member in now.members() {
             let id = format!("{:x}", member.id);
             match before.member(member.id) {
@@ -397,6 +421,7 @@ impl Applier {
                 Some(_) => {}
             }
         }
+
         for member in before
             .members()
             .filter(|member| now.member(member.id).is_none())
@@ -419,6 +444,7 @@ impl Applier {
         metrics::APPLY_DURATION
             .with_label_values(&["v3", op, "true"])
             .observe(took.as_secs_f64());
+
         if took > self.warn_apply {
             metrics::SLOW_APPLIES.inc();
             warn!(
@@ -539,6 +565,7 @@ impl RaftStateMachine<Types> for Adapter {
             committed.end = entry.log_id.index() + 1;
             committed.responders.extend(responder);
         }
+
         // If this member stops, its next start applies the entries.
         self.queue.send(committed).ok();
         Ok(())
@@ -561,6 +588,7 @@ impl RaftStateMachine<Types> for Adapter {
                 "cannot install a snapshot that this member has created itself",
             ));
         };
+
         // The apply task must be idle while the state is replaced.
         let (applied, idle) = oneshot::channel();
         let last = Committed {
@@ -570,13 +598,17 @@ impl RaftStateMachine<Types> for Adapter {
         self.queue.send(last).ok();
         idle.await
             .map_err(|_| io::Error::other("this member has stopped"))?;
+
         // Wait until queued log truncations are durable. Otherwise, a crash could leave the truncated entries next to
         // the installed snapshot.
         self.applier.log.wait_durable().await?;
-        let (installer, meta) = (self.installer.clone(), meta.clone());
+
+        let installer = self.installer.clone();
+        let meta = meta.clone();
         let installed = blocking(move || installer.install(&meta, *received)).await;
         let installed = installed.inspect_err(|fault| self.applier.fatal.stop(fault));
         let old = installed.map_err(io::Error::other)?;
+
         // Votes and appends wait until this function returns.
         discard(old);
         Ok(())
@@ -610,6 +642,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
         blocking(move || tables.flush())
             .await
             .map_err(io::Error::other)?;
+
         let upto = snapshot.meta.last_log_id.map_or(0, |id| id.index());
         assert!(
             upto <= self.tables.flushed(),

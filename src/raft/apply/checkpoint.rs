@@ -67,6 +67,7 @@ impl CheckpointConfig {
         };
         let upto = loaded.as_ref().map(Loaded::revision);
         let read = start.elapsed();
+
         let machine = Machine::restore_from(loaded, tables, options)?;
         if let Some(upto) = upto {
             info!(
@@ -118,12 +119,14 @@ impl Checkpointer {
             revision: 0,
             retry: Instant::now(),
         };
+
         while !checkpointer.stop.is_cancelled() {
             let shared = checkpointer.clone();
             match blocking(move || shared.check(schedule)).await {
                 Ok(next) => schedule = next,
                 Err(fault) => return checkpointer.fatal.stop(&fault),
             }
+
             tokio::select! {
                 () = checkpointer.stop.cancelled() => {}
                 _ = compacted.changed() => {}
@@ -144,9 +147,10 @@ impl Checkpointer {
             } else {
                 ALL_PER_NEW
             };
-            store.waits_for_checkpoint()
-                || Instant::now() >= schedule.retry && self.is_outdated(store, all_per_new)
+            let may_retry = Instant::now() >= schedule.retry;
+            store.waits_for_checkpoint() || may_retry && self.is_outdated(store, all_per_new)
         };
+
         if is_due && !self.write_or_warn(true) {
             schedule.retry = Instant::now() + RETRY_AFTER_FAILURE;
         }
@@ -177,6 +181,7 @@ impl Checkpointer {
             return true;
         };
         warn!(error = %fault, "cannot save the index checkpoint; the next start takes longer");
+
         // The disk may be full, so a compaction must not wait any longer.
         if self.machine().read().store.waits_for_checkpoint() {
             match checkpoint::discard(&*self.place.disk, &self.place.dir) {
@@ -190,7 +195,8 @@ impl Checkpointer {
     /// Writes a checkpoint of the current revision, unless a compaction is deleting records, the member stops, or a
     /// snapshot is installed.
     fn write(&self, is_serving: bool) -> Result<(), Fault> {
-        let (start, tables) = (Instant::now(), &self.state.tables);
+        let start = Instant::now();
+        let tables = &self.state.tables;
         let (checkpoint, owner) = {
             let machine = self.machine().read();
             (Checkpoint::start(&machine.store), tables.id())
@@ -198,6 +204,7 @@ impl Checkpointer {
         let Some(mut checkpoint) = checkpoint else {
             return Ok(());
         };
+
         let CheckpointConfig { disk, dir, .. } = &self.place;
         let mut writer = Writer::create(disk.clone(), dir)?;
         let is_whole = self.fill(&mut writer, &mut checkpoint, owner, is_serving);
@@ -205,6 +212,7 @@ impl Checkpointer {
             writer.abandon();
             return is_whole.map(drop);
         }
+
         let bytes = writer.publish().inspect_err(|_| {
             // The next start might find the new checkpoint, which the store does not know.
             if let Err(left) = checkpoint::discard(&**disk, dir) {
@@ -217,6 +225,7 @@ impl Checkpointer {
             took = %text::format_duration(start.elapsed()),
             "saved the index checkpoint"
         );
+
         let mut machine = self.machine().write();
         if self.is_same(owner) {
             machine.store.checkpoint_published(&checkpoint);
@@ -240,19 +249,22 @@ impl Checkpointer {
         loop {
             let (block, took) = {
                 let machine = self.machine().read();
-                if !self.is_same(owner) || is_serving && self.stop.is_cancelled() {
+                let is_stopping = is_serving && self.stop.is_cancelled();
+                if !self.is_same(owner) || is_stopping {
                     return Ok(false);
                 }
                 let start = Instant::now();
                 (machine.checkpoint_block(checkpoint), start.elapsed())
             };
             let Some(block) = block else { break };
+
             writer.append(&block)?;
             if is_serving {
                 // Leave the store's lock to the writers for at least half of the time.
                 thread::sleep(took);
             }
         }
+
         self.state.tables.flush()?;
         writer.finish(owner, self.state.tables.commits())?;
         Ok(true)

@@ -52,11 +52,13 @@ impl Installer {
         let start = clock.uptime();
         info!("applying snapshot");
         metrics::SNAPSHOT_APPLY_IN_PROGRESS.set(1);
+
         // Replacing the tables waits for a running flush. Under the store's lock, that would block all readers.
         state.tables.flush()?;
         let (now, replaced) = {
             let mut ahead_of_log = self.ahead_of_log.lock();
             let mut machine = state.machine.write();
+
             // Invalidate the pins before the new tables become readable: a reader without the lock checks its pin after
             // reading.
             machine.store.void_pins();
@@ -65,6 +67,7 @@ impl Installer {
             debug_assert_eq!(meta.last_log_id.map_or(0, |id| id.index()), flushed);
             *ahead_of_log = flushed;
             let former = mem::replace(&mut *machine, received.machine);
+
             // Notify the subscribers even if the compacted revision is unchanged: the new tables may contain an
             // unfinished compaction.
             let compacted = machine.store.compacted();
@@ -74,12 +77,14 @@ impl Installer {
                 index: meta.last_log_id.map_or(0, |id| id.index()),
                 revision: machine.store.revision(),
             };
+
             state.hashes.restart(&machine);
             waiters.fail_covered(now.term);
             let restart = |recent: &RecentChanges| recent.restart(now.as_change(clock.uptime()));
             self.applier.publish(&machine, restart);
             (now, (files, former))
         };
+
         info!("applySnapshot: opened snapshot backend");
         metrics::SNAPSHOT_APPLY_IN_PROGRESS.set(0);
         info!(

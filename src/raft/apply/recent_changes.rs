@@ -126,9 +126,11 @@ impl RecentChanges {
             buffer.bytes += bytes;
             buffer.changes.push_back((Arc::new(change), bytes));
         }
+
         let (bytes, pushes) = buffer.uncounted;
         buffer.uncounted.1 = pushes.saturating_sub(1);
         let limit = self.limit + if pushes > 0 { bytes } else { 0 };
+
         let mut evicted = Vec::new();
         while buffer.bytes > limit && buffer.changes.len() > 2 {
             let is_needed = buffer.changes[0].0.revision == self.kept_after.load(Ordering::Relaxed);
@@ -149,6 +151,7 @@ impl RecentChanges {
         if buffer.bytes <= self.limit || buffer.newest().at >= before {
             return;
         }
+
         let start = AppliedChange {
             events: Vec::new(),
             ..*buffer.newest()
@@ -186,6 +189,7 @@ impl RecentChanges {
         let last = buffer
             .last(|change| change.revision <= *revision)
             .ok_or(Behind)?;
+
         let unread = buffer.changes.range(last + 1..).take(limit);
         let changes: Vec<_> = unread.map(|(change, _)| change.clone()).collect();
         *revision = changes.last().map_or(*revision, |last| last.revision);

@@ -84,6 +84,7 @@ impl Installer {
         let lock = self.lock.upgrade();
         let lock = lock.ok_or_else(|| Fault::Stopped("this member has stopped".into()))?;
         self.check_space(0)?;
+
         info!("receiving database snapshot");
         Ok(Receiver {
             successor: Successor::create(self.disk.clone(), &self.dir)?,
@@ -106,6 +107,7 @@ impl Installer {
         if !self.free_space.is_data_disk_low() {
             return Ok(());
         }
+
         let reason = format!(
             "not enough disk space, after receiving {} MiB; a repair leaves files in member/snap/old.*",
             bytes >> 20
@@ -125,13 +127,15 @@ impl Receiver {
             return Err(Fault::damaged("received snapshot", reason));
         }
         self.offset += data.len() as u64;
+
         let batch = self.import.push(data)?;
         let applied = self.import.header().and_then(|header| header.applied);
         let index = applied.map_or(0, |applied| applied.index);
         let tables = self.successor.tables();
         tables.write(batch, index);
-        if self.offset - self.flushed >= (self.flushed / 16).clamp(MIN_FLUSH_BYTES, MAX_FLUSH_BYTES)
-        {
+
+        let flush_bytes = (self.flushed / 16).clamp(MIN_FLUSH_BYTES, MAX_FLUSH_BYTES);
+        if self.offset - self.flushed >= flush_bytes {
             let timer = metrics::SNAP_DB_FSYNC.start_timer();
             tables.flush()?;
             timer.observe_duration();
@@ -149,9 +153,11 @@ impl Receiver {
         status.check_keys(&machine.store)?;
         let meta = meta(&machine)
             .map_err(|error| Fault::damaged("received snapshot", error.to_string()))?;
+
         let timer = metrics::SNAP_DB_FSYNC.start_timer();
         let ready = self.successor.finish()?;
         timer.observe_duration();
+
         let took = self.start.elapsed().as_secs_f64();
         metrics::SNAP_DB_SAVE.observe(took);
         self.durations.observe(took);
@@ -161,6 +167,7 @@ impl Receiver {
             took = %text::format_duration(self.start.elapsed()),
             "received and saved database snapshot"
         );
+
         let received = Received {
             machine,
             ready,

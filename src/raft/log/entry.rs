@@ -240,6 +240,7 @@ pub(crate) fn encode(entry: &Entry) -> wal::Entry {
         };
         record.encode_to_vec().into()
     };
+
     wal::Entry {
         index: entry.log_id.index(),
         term: term(&entry.log_id),
@@ -267,6 +268,7 @@ pub(crate) fn decode(record: &wal::Entry) -> io::Result<Entry> {
         .membership
         .map(|record| membership_from(&record))
         .transpose()?;
+
     let payload = Payload {
         batch: (!proposals.is_empty()).then(|| Batch::new(proposals)),
         membership,
@@ -317,6 +319,7 @@ pub(crate) fn membership_from(record: &kvpb::Membership) -> io::Result<Membershi
             (node.id, peer)
         })
         .collect();
+
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }

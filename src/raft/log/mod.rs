@@ -116,6 +116,7 @@ impl Log {
             last: recovered.last.map(log_id_of).max(purged),
             ..State::default()
         };
+
         Ok(Arc::new(Log {
             wal,
             member_id,
@@ -182,8 +183,9 @@ impl Log {
     /// contain both.
     pub(crate) fn contradicts(&self, id: LogId) -> bool {
         self.state.lock().committed.is_some_and(|committed| {
-            id.index() == committed.index() && id != committed
-                || id.index() < committed.index() && id > committed
+            let differs_at_commit = id.index() == committed.index() && id != committed;
+            let is_newer_before_commit = id.index() < committed.index() && id > committed;
+            differs_at_commit || is_newer_before_commit
         })
     }
 
@@ -273,6 +275,7 @@ impl Log {
         let (term, index) = last.map_or((0, 0), |last| (entry::term(&last), last.index() + 1));
         let mut entry = sole_member(entry::log_id(term, index), id, peer)?;
         entry.payload.revision = revision;
+
         // The channel needs no limit, because the callback runs once.
         let (done, written) = std::sync::mpsc::channel();
         let done = Box::new(move |result: Result<(), Arc<Fault>>| {
@@ -291,6 +294,7 @@ impl Log {
     pub(crate) fn found(&self, peer: Peer) -> Result<(), Fault> {
         let entry = sole_member(entry::log_id(0, 0), self.member_id, peer)?;
         self.write([entry], Box::new(|_| {}));
+
         let vote = Vote::from_leader_id(RaftLeaderId::new(1, self.member_id), false);
         let written = entry::encode_vote(&vote);
         self.wal.save_vote(written, Box::new(|_| {}));
@@ -331,6 +335,7 @@ impl Log {
                 None => state.start = record.index,
             }
             state.last = Some(entry.log_id);
+
             let encoded = record.data.len();
             self.appended.fetch_add(encoded as u64, Ordering::Relaxed);
             // The decoded entry has its own copies of keys and values.
@@ -339,6 +344,7 @@ impl Log {
             state.tail.push_back((entry, size));
             records.push(record);
         }
+
         self.last.store(index_of(&state.last), Ordering::Release);
         self.evict(&mut state);
         drop(state);
@@ -380,6 +386,7 @@ impl Log {
                 self.tail_bytes
             };
         }
+
         let most = self.tail_bytes.saturating_mul(UNAPPLIED_TIMES);
         most.min(BUDGET.limit() / 16)
     }
@@ -390,19 +397,19 @@ impl Log {
         range: Range<u64>,
         max_bytes: usize,
     ) -> io::Result<Vec<Entry>> {
-        let (log, Range { start, end }) = (self.clone(), range);
+        let log = self.clone();
+        let Range { start, end } = range;
         let first_in_memory = self.state.lock().first_in_memory();
         let read = blocking_if(start < first_in_memory, move || {
             log.entries(start..end, max_bytes)
         });
+
         // A truncation or a purge can fail the read. Neither interrupts a second attempt on openraft's thread.
         let mut entries = read
             .await
             .or_else(|_| self.entries(start..end, max_bytes))?;
-        if entries
-            .first()
-            .is_some_and(|first| first.log_id.index() != start)
-        {
+        let first_index = entries.first().map(|first| first.log_id.index());
+        if first_index.is_some_and(|index| index != start) {
             entries.clear();
         }
         Ok(entries)
@@ -412,11 +419,14 @@ impl Log {
     /// one if the log has any.
     pub(crate) fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let state = self.state.lock();
-        let (range, in_memory) = (state.clip(range), state.first_in_memory());
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let range = state.clip(range);
+        let in_memory = state.first_in_memory();
+        let mut found = Vec::new();
+        let mut bytes = 0;
         if range.is_empty() {
             return Ok(found);
         }
+
         if range.start >= in_memory {
             let wanted = (range.start - in_memory) as usize..(range.end - in_memory) as usize;
             for (entry, size) in state.tail.range(wanted) {
@@ -430,6 +440,7 @@ impl Log {
             return Ok(found);
         }
         drop(state);
+
         // Only durable entries are evicted, so those before `in_memory` are on disk.
         let records = self
             .wal
@@ -441,6 +452,7 @@ impl Log {
                 range.start
             )));
         }
+
         for record in &records {
             let entry = entry::decode(record)?;
             bytes += decoded_bytes(&entry);
@@ -476,6 +488,7 @@ impl Log {
             return;
         }
         state.truncated = state.reached();
+
         let keep = last.map_or(0, |id| id.index() + 1);
         while let Some((newest, size)) = state.tail.back()
             && newest.log_id.index() >= keep
@@ -484,6 +497,7 @@ impl Log {
             state.tail.pop_back();
         }
         debug_assert!(!state.tail.is_empty() || state.bytes == 0);
+
         state.last = last.max(state.purged);
         self.last.store(index_of(&state.last), Ordering::Release);
         self.wal.truncate_after(last.map(|id| position_of(&id)));
@@ -498,12 +512,14 @@ impl Log {
             state.tail.pop_front();
         }
         debug_assert!(!state.tail.is_empty() || state.bytes == 0);
+
         state.purged = state.purged.max(Some(upto));
         // Keep the log's last entry only if its index is after the purged range. Do not compare whole log IDs: an
         // uncommitted entry inside that range may have a later term than the last purged entry.
         let beyond = state.last.filter(|last| last.index() > upto.index());
         state.last = beyond.or(Some(upto));
         self.last.store(index_of(&state.last), Ordering::Release);
+
         self.wal.purge(position_of(&upto));
     }
 }
@@ -642,6 +658,7 @@ impl RaftLogStorage<Types> for LogStore {
             done.send(result).ok();
         });
         self.log.wal.save_vote(entry::encode_vote(vote), done);
+
         until_durable(saved).await?;
         self.log.state.lock().vote = Some(*vote);
         Ok(())
@@ -671,6 +688,7 @@ impl RaftLogStorage<Types> for LogStore {
         if let Some(hook) = self.before_first_append.take() {
             blocking(move || hook()).await;
         }
+
         let done = Box::new(move |result: Result<(), Arc<Fault>>| {
             callback.io_completed(result.map_err(|fault| io::Error::other(fault.to_string())));
         });

@@ -126,11 +126,13 @@ impl Node {
         } else {
             0
         };
+
         let proposal = inner.requests.proposal(command, caller);
         let length = proposal.request.as_ref().map_or(0, Message::encoded_len);
         if length.saturating_sub(extra) > inner.max_request_bytes {
             return Err(ApiError::RequestTooLarge);
         }
+
         let bytes = length + decoded;
         memory.set(bytes - bytes % SMALL_PROPOSAL_BYTES);
         Ok(proposal)
@@ -146,10 +148,12 @@ impl Node {
         let inner = &self.0;
         metrics::PROPOSALS_PENDING.inc();
         let in_flight = InFlight;
+
         let (waiter, answer) = oneshot::channel();
         let pending = Pending::new(proposal, waiter).charged(memory, stored);
         // If the proposer has stopped, `answer` fails.
         inner.proposals.send(pending).ok();
+
         let start = inner.clock.uptime();
         async move {
             let _in_flight = in_flight;
@@ -179,6 +183,7 @@ impl Node {
             write.responder(responder).await.ok()?;
             result.await.ok()
         };
+
         match tokio::time::timeout(self.0.timing.request(), written).await {
             Ok(Some(Ok(_))) => Ok(()),
             Ok(Some(Err(_))) => Err(ApiError::LeaderChanged.into()),
@@ -203,6 +208,7 @@ impl Node {
             },
             () = self.tasks().stop.cancelled() => return Err(ApiError::Stopped.into()),
         }
+
         if let Some((kind, id)) = members::conf_change(&change) {
             info!(
                 "local-member-id" = format!("{own:x}"),
@@ -220,12 +226,13 @@ impl Node {
         if inner.tasks.stop.is_cancelled() {
             return Err(ApiError::Stopped.into());
         }
-        if self
-            .index_if_alone()
-            .is_some_and(|end| inner.state.index() >= end.index)
+
+        if let Some(end) = self.index_if_alone()
+            && inner.state.index() >= end.index
         {
             return Ok(());
         }
+
         let done = tokio::time::timeout(inner.timing.request(), async {
             let end = self.quorum_round().await?;
             if inner.state.index() < end.index {
@@ -236,6 +243,7 @@ impl Node {
             }
             Some(())
         });
+
         match done.await {
             Ok(Some(())) => Ok(()),
             Ok(None) => Err(ApiError::Stopped.into()),
@@ -266,6 +274,7 @@ impl Node {
     {
         let mut views = self.leadership();
         let timeout = self.timing().election;
+
         let answered = async {
             loop {
                 let is_remote = matches!(views.borrow().route(), Route::To { .. });
@@ -274,6 +283,7 @@ impl Node {
                 } else {
                     None
                 };
+
                 let to = views.borrow_and_update().route();
                 let answer = match to {
                     Route::Here { .. } => here().await,
@@ -285,6 +295,7 @@ impl Node {
                     Route::Nowhere => Err(ApiError::NoLeader.into()),
                 };
                 drop(permit);
+
                 match answer {
                     Ok(Answer::Refusal(refusal)) => {
                         if refusal.error() == Some(ApiError::AuthOldRevision) {
@@ -294,6 +305,7 @@ impl Node {
                     Err(Error::Api(ApiError::NoLeader)) => {}
                     answer => return answer,
                 }
+
                 tokio::select! {
                     () = self.removed() => return Err(ApiError::Stopped.into()),
                     _ = views.changed() => {}
@@ -301,6 +313,7 @@ impl Node {
                 }
             }
         };
+
         let answered = tokio::time::timeout(self.timing().request(), answered).await;
         answered.unwrap_or_else(|_| {
             if self.has_leader() {

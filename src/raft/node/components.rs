@@ -44,6 +44,7 @@ impl Components {
             warn_apply: options.warn_apply,
             fatal: environment.fatal.clone(),
         });
+
         let installer = Installer {
             applier: applier.clone(),
             disk: environment.disk.clone(),
@@ -53,6 +54,7 @@ impl Components {
             machine: options.machine.clone(),
             ahead_of_log: opened.ahead_of_log.into(),
         };
+
         Components {
             applier,
             installer: Arc::new(installer),
@@ -71,6 +73,7 @@ impl Components {
     ) -> Result<Raft<Types, Adapter>, Fault> {
         let Applier { log, state, .. } = &*self.applier;
         let opened = snapshot::meta(&state.machine.read()).map_err(|error| cannot_start(&error))?;
+
         let network = Network {
             links: links.clone(),
             state: state.clone(),
@@ -81,19 +84,23 @@ impl Components {
             log: log.clone(),
             before_first_append,
         };
+
         let committed = store
             .read_committed()
             .await
             .map_err(|error| cannot_start(&error))?;
         // openraft would read 64 entries at once, whatever their size. If the log lacks any of them, none is applied, and
         // openraft reports that.
-        let (applied, end) = (opened.last_log_id, committed.next_index());
+        let applied = opened.last_log_id;
+        let end = committed.next_index();
         if committed > applied && log.has_all(applied.next_index()..end) {
             self.applier.apply_before(end).await?;
         }
+
         let (adapter, apply) =
             Adapter::new(self.installer.clone(), tasks.threads.main.clone(), opened);
-        let (log, has_started) = (log.clone(), adapter.has_started());
+        let log = log.clone();
+        let has_started = adapter.has_started();
         let start = async move {
             let built = Raft::build(log.member_id(), Arc::new(config), network, store, adapter);
             let raft = built.await.map_err(|fatal| cannot_start(&fatal))?;
@@ -109,6 +116,7 @@ impl Components {
             Runtime::scope(fastrand::u64(..), start),
         )
         .await?;
+
         tasks.spawn("apply", apply);
         Ok(raft)
     }

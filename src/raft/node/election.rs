@@ -60,7 +60,8 @@ fn rank(id: u64, last: Option<LogId>) -> Rank {
 impl Node {
     /// Returns all possible targets for a leadership transfer, the best one first. Empty unless this member leads.
     pub fn successors(&self) -> Vec<u64> {
-        let (own, peers) = (self.0.identity.member_id, &self.0.peers);
+        let own = self.0.identity.member_id;
+        let peers = &self.0.peers;
         let progress: BTreeMap<u64, u64> = self.progress().into_iter().collect();
         let voters = self.0.raft.voter_ids();
         let mut others: Vec<u64> = voters
@@ -80,6 +81,7 @@ impl Node {
         if !self.has_vote(to) || !self.is_prepared(to).await {
             return Err(ApiError::BadLeaderTransferee.into());
         }
+
         info!(
             "local-member-id" = format!("{:x}", inner.identity.member_id),
             "transferee-member-id" = format!("{to:x}"),
@@ -87,6 +89,7 @@ impl Node {
         );
         let start = inner.clock.uptime();
         self.hand_over(to).await?;
+
         let mut views = self.leadership();
         let led = views.wait_for(|view| view.leader == to && !view.leads);
         match tokio::time::timeout(inner.timing.request(), led).await {
@@ -94,6 +97,7 @@ impl Node {
             Ok(Err(_)) => return Err(ApiError::Stopped.into()),
             Err(_) => return Err(Unlisted::LeaderTransferTooLong.into()),
         }
+
         info!(
             "local-member-id" = format!("{:x}", inner.identity.member_id),
             "transferee-member-id" = format!("{to:x}"),
@@ -132,6 +136,7 @@ impl Node {
     pub(crate) async fn campaign(&self, campaigned: &mut Option<Uptime>) {
         let now = self.clock().uptime();
         let election = self.timing().election;
+
         // Voters reject candidates for one election timeout after the last heartbeat. Another voter may have
         // received one more heartbeat, which can be a little late.
         let contact = *self.0.role.contact.lock();
@@ -140,6 +145,7 @@ impl Node {
         if silence.is_some_and(|silence| silence < election + self.timing().heartbeat * 3 / 2) {
             return;
         }
+
         let state = self.raft().server_metrics().borrow_watched().state;
         let pause = match state {
             // A candidate waits longer before it campaigns again: votes take long on slow disks, and a new election
@@ -150,6 +156,7 @@ impl Node {
         if campaigned.is_some_and(|last| now.saturating_sub(last) < pause) {
             return;
         }
+
         let own = self.identity().member_id;
         let voters: Vec<u64> = self.raft().voter_ids().collect();
         let mut reachable = self.peers().active();
@@ -157,13 +164,12 @@ impl Node {
         // out.
         let silent_leader = contact.map(|(id, _)| id);
         reachable.retain(|(id, _)| voters.contains(id) && Some(*id) != silent_leader);
+
         let mine = rank(own, self.log_end());
-        let first = reachable.iter().all(|(id, last)| rank(*id, *last) < mine);
-        if voters.len() > 1
-            && voters.contains(&own)
-            && first
-            && (reachable.len() + 1) * 2 > voters.len()
-        {
+        let ranks_first = reachable.iter().all(|(id, last)| rank(*id, *last) < mine);
+        let votes_with_others = voters.len() > 1 && voters.contains(&own);
+        let reaches_majority = (reachable.len() + 1) * 2 > voters.len();
+        if votes_with_others && ranks_first && reaches_majority {
             *campaigned = Some(now);
             // Campaign with a pre-vote. Voters that have had recent contact with a leader reject it.
             let _ = self.raft().trigger().elect(true).await;
@@ -185,16 +191,20 @@ impl Node {
         let Some(before) = self.voters_before(gone).await else {
             return;
         };
+
         tokio::time::sleep(DELAY_PER_RANK * before).await;
         let vote = self.vote();
-        if !vote.is_committed() || *vote.leader_id().node_id() != gone || self.stalls().is_slow() {
+        let still_follows = vote.is_committed() && *vote.leader_id().node_id() == gone;
+        if !still_follows || self.stalls().is_slow() {
             return;
         }
+
         info!(
             "local-member-id" = format!("{:x}", self.identity().member_id),
             leader = format!("{gone:x}"),
             "the leader process has stopped; starting an election"
         );
+
         // Start the election with a leadership transfer request, which normally only the leader sends. Voters then vote
         // despite recent contact with the leader. Reads and renewals stay safe, because they ask a quorum (`reads.rs`).
         let own = self.identity().member_id;
@@ -223,6 +233,7 @@ impl Node {
         let mut others: Vec<u64> = self.raft().voter_ids().collect();
         let majority = others.len() / 2 + 1;
         others.retain(|id| *id != own && *id != gone);
+
         for _ in 0..CHECKS {
             let asked = others.iter().map(|id| {
                 let link = self.links().to(*id, Lane::Control);
@@ -234,13 +245,17 @@ impl Node {
                 _ => None,
             });
             let pongs: Vec<_> = pongs.collect();
-            if pongs.len() + 1 >= majority && pongs.iter().all(|(_, pong)| pong.leader != gone) {
+
+            let has_majority = pongs.len() + 1 >= majority;
+            let all_lost_leader = pongs.iter().all(|(_, pong)| pong.leader != gone);
+            if has_majority && all_lost_leader {
                 let mine = rank(own, self.log_end());
                 let before = pongs
                     .iter()
                     .filter(|(id, pong)| rank(*id, pong.last) > mine);
                 return Some(before.count() as u32);
             }
+
             tokio::time::sleep(CHECK_PAUSE).await;
         }
         None

@@ -43,9 +43,11 @@ impl MemberChanges {
             return Err(Obstacle::Rejected(FOUNDS_ALONE.into()));
         }
         check_clock(node, join)?;
+
         // An address that does not answer must not delay other changes, so check it without the permit.
         let reached = reach(node, id, join).await;
         let _one_at_a_time = self.changing.acquire().await.expect("never closed");
+
         // A member may have crashed since its last regular ping.
         node.ping_active_members().await;
         let (log_id, effective) = node.effective();
@@ -55,6 +57,7 @@ impl MemberChanges {
             let reason = "another change of members is in progress";
             return Err(Obstacle::Wait(reason.into()));
         }
+
         let former = predecessor(node, &cluster, join)?;
         // A known address is one that the operator has chosen, and the joiner proves that no other process runs there.
         // Only one of its URLs has to answer, so all must be known.
@@ -70,6 +73,7 @@ impl MemberChanges {
                 join.peer_urls.join(",")
             )));
         }
+
         reached?;
         if let Some(former) = former.filter(|_| !is_known_address) {
             self.check_silence(node, former)?;
@@ -91,6 +95,7 @@ impl MemberChanges {
         nodes.insert(id, joiner);
         let appended = append_members(node, log_id, voters, nodes).await;
         appended.map_err(|error| Obstacle::Wait(error.to_string()))?;
+
         info!(
             name = join.name,
             "peer-urls" = join.peer_urls.join(","),
@@ -104,10 +109,11 @@ impl MemberChanges {
 
     /// Returns true if clients need credentials, and a client could also pass the checks of the peer port.
     fn distrusts_peers(&self, node: &Node) -> bool {
-        let (rules, machine) = (self.rules, node.machine());
+        let rules = self.rules;
+        let machine = node.machine();
         let has_v2_users = machine.v2.read(&auth_path("enabled")) == Some("true");
-        !rules.verifies_peers
-            && (rules.verifies_clients || machine.auth.is_enabled() || has_v2_users)
+        let needs_credentials = rules.verifies_clients || machine.auth.is_enabled() || has_v2_users;
+        needs_credentials && !rules.verifies_peers
     }
 
     /// Fails if a request of a member without data would take a vote, and its sender may be a client. The sender must
@@ -127,11 +133,9 @@ impl MemberChanges {
         if !self.distrusts_peers(node) {
             return Ok(());
         }
-        match node
-            .links()
-            .member_at_address(id, node.identity().member_id)
-            .await
-        {
+
+        let own = node.identity().member_id;
+        match node.links().member_at_address(id, own).await {
             Ok(there) if wanted.is_none_or(|wanted| wanted == there) => Ok(()),
             _ => Err(ApiError::Unhealthy.into()),
         }
@@ -159,13 +163,16 @@ impl MemberChanges {
         let Ok(_one_at_a_time) = self.changing.try_acquire() else {
             return;
         };
-        let ((_, effective), now) = (node.effective(), node.clock().uptime());
+
+        let (_, effective) = node.effective();
+        let now = node.clock().uptime();
         let abandoned = effective.nodes().find(|(id, _)| {
             node.is_joining(**id) && node.peers().silence(**id, now) >= ABANDONED_AFTER
         });
         let Some((&id, peer)) = abandoned else {
             return;
         };
+
         let removal = MemberChange {
             change: Some(Change::Remove(MemberRemoveRequest { id })),
             ..MemberChange::default()
@@ -221,6 +228,7 @@ fn predecessor<'c>(
     let named = named.max_by_key(|old| responds(node, old.id));
     let is_reserved = at_address.is_some_and(|old| old.name.is_empty());
     let running = named.filter(|old| is_reserved && responds(node, old.id));
+
     match running.or(at_address).or(named) {
         Some(old) if !old.name.is_empty() && old.name != join.name => {
             Err(Obstacle::Rejected(format!(

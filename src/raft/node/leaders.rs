@@ -17,7 +17,8 @@ use crate::role::Leadership;
 /// Publishes the view until openraft stops. Then stops the process, unless this is a shutdown. Runs on the consensus
 /// thread, so the view is current while the main thread is busy.
 pub(super) async fn publish_leader(node: Node) {
-    let (mut changes, reports) = (node.raft().server_metrics(), node.raft().metrics());
+    let mut changes = node.raft().server_metrics();
+    let reports = node.raft().metrics();
     let mut had_others = None;
     loop {
         let has_others = {
@@ -30,10 +31,12 @@ pub(super) async fn publish_leader(node: Node) {
             report.membership_config.nodes().count() > 1
                 || report.committed_membership_config.nodes().count() > 1
         };
+
         // An idle member without others needs no timer.
         if had_others.replace(has_others) != Some(has_others) {
             node.raft().runtime_config().heartbeat(has_others);
         }
+
         tokio::select! {
             changed = changes.changed() => if changed.is_err() {
                 break;
@@ -42,6 +45,7 @@ pub(super) async fn publish_leader(node: Node) {
             () = wait_one_heartbeat(&node), if has_others || !node.leads() => {}
         }
     }
+
     if !node.0.tasks.stop.is_cancelled() {
         let state = reports.borrow_watched().running_state.clone();
         let reason = state
@@ -56,6 +60,7 @@ async fn wait_one_heartbeat(node: &Node) {
     let heartbeat = node.timing().heartbeat;
     let due = node.clock().uptime() + heartbeat;
     tokio::time::sleep(heartbeat).await;
+
     let delay = node.clock().uptime().saturating_sub(due);
     if delay > 2 * heartbeat && node.leads() {
         metrics::HEARTBEAT_FAILURES.inc();
@@ -68,9 +73,11 @@ async fn wait_one_heartbeat(node: &Node) {
 }
 
 fn next_view(node: &Node, before: Leadership, report: &RaftMetrics<Types>) -> Leadership {
-    let (own, now) = (node.identity().member_id, node.clock().uptime());
+    let own = node.identity().member_id;
+    let now = node.clock().uptime();
     let election = node.timing().election;
     let is_recent = |at: Uptime| now.saturating_sub(at) < election;
+
     let contact = *node.0.role.contact.lock();
     let sender = contact.filter(|(_, at)| is_recent(*at)).map(|(id, _)| id);
     let leader = match sender {
@@ -79,6 +86,7 @@ fn next_view(node: &Node, before: Leadership, report: &RaftMetrics<Types>) -> Le
         _ if report.state == ServerState::Leader => own,
         _ => report.current_leader.filter(|id| *id != own).unwrap_or(0),
     };
+
     let mut view = Leadership {
         term: report.current_term,
         leader,
@@ -98,11 +106,13 @@ fn next_view(node: &Node, before: Leadership, report: &RaftMetrics<Types>) -> Le
             "elected leader"
         );
     }
+
     view.is_live = if view.leads {
         let acked = report.last_quorum_acked;
-        acked.is_some_and(|at| at.elapsed() < election)
-            || view.elected.is_some_and(is_recent)
-            || report.membership_config.voter_ids().eq([own])
+        let has_quorum = acked.is_some_and(|at| at.elapsed() < election);
+        let is_newly_elected = view.elected.is_some_and(is_recent);
+        let is_sole_voter = || report.membership_config.voter_ids().eq([own]);
+        has_quorum || is_newly_elected || is_sole_voter()
     } else {
         sender == Some(leader)
     };
@@ -118,7 +128,8 @@ fn next_view(node: &Node, before: Leadership, report: &RaftMetrics<Types>) -> Le
 /// In openraft, a leader without a quorum remains the leader, but clients cannot renew their leases. So the TTLs
 /// restart when the quorum returns, as with a new leader in etcd.
 pub(super) async fn time_leases_while_leading(node: Node) {
-    let (mut views, mut applied) = (node.leadership(), node.applied());
+    let mut views = node.leadership();
+    let mut applied = node.applied();
     let own = format!("{:x}", node.identity().member_id);
     loop {
         let live_term = views.borrow_and_update().live_term();
@@ -126,6 +137,7 @@ pub(super) async fn time_leases_while_leading(node: Node) {
             views.changed().await.ok();
             continue;
         };
+
         // The entries in the log may revoke leases, and a lease must not be renewed just before it is revoked.
         let last = node.log().last_index();
         tokio::select! {
@@ -133,7 +145,9 @@ pub(super) async fn time_leases_while_leading(node: Node) {
             _ = views.changed() => continue,
             _ = applied.wait_for(|applied| applied.term == term && applied.index >= last) => {}
         }
-        let (now, election) = (node.clock().uptime(), node.timing().election);
+
+        let now = node.clock().uptime();
+        let election = node.timing().election;
         node.machine_mut().lessor.promote(now, election);
         metrics::IS_LEADER.set(1);
         let establish =

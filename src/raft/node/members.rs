@@ -72,6 +72,7 @@ impl MemberChanges {
                 Err(_) if unknown && is_done(node, change).await => return Ok(()),
                 Err(error) => return Err(error),
             }
+
             tokio::select! {
                 _ = views.changed() => {}
                 () = tokio::time::sleep(CHANGE_RETRY_PAUSE) => {}
@@ -90,6 +91,7 @@ impl MemberChanges {
             Route::To { leader, .. } => leader,
             Route::Nowhere => return Err(LATER.into()),
         };
+
         let link = node.links().separate(leader, Lane::Control);
         let mut views = node.leadership();
         let answer = tokio::select! {
@@ -97,6 +99,7 @@ impl MemberChanges {
             answer = link.ask(Ask::Change(change.clone())) => answer,
             _ = views.wait_for(|view| view.route() != to) => return Err(UNKNOWN.into()),
         };
+
         let error = match answer {
             Ok(Answer::Changed(log_id)) => return Ok(log_id),
             Ok(Answer::Refusal(refusal)) => {
@@ -118,6 +121,7 @@ impl MemberChanges {
             return Err(LATER.into());
         }
         self.check_sender(node, change).await?;
+
         let _one_at_a_time = self.changing.acquire().await.expect("never closed");
         loop {
             if !node.is_leader() {
@@ -127,6 +131,7 @@ impl MemberChanges {
                 // A member may have crashed since its last regular ping.
                 node.ping_active_members().await;
             }
+
             // Wait until the newest membership in the log is applied. The change is validated against the applied
             // membership but built on the newest one, so the two must be equal. They can differ if the call for the
             // previous change was cancelled.
@@ -137,6 +142,7 @@ impl MemberChanges {
                 tokio::time::sleep(CHANGE_RETRY_PAUSE).await;
                 continue;
             }
+
             match append_change(node, change).await {
                 // Retry later: another membership change is not committed yet, or this leader has not committed any
                 // entry of its term.
@@ -159,14 +165,17 @@ impl MemberChanges {
     /// the flag of the member that received the request applies. For a promotion, the leader's flag applies, because
     /// etcd forwards promotions to the leader.
     pub(crate) fn check_change(&self, node: &Node, change: &MemberChange) -> Result<(), Error> {
-        let (rules, is_strict) = (self.rules, !change.skip_strict_check);
+        let rules = self.rules;
+        let is_strict = !change.skip_strict_check;
         // Call `connected` before locking the state machine, because `connected` takes the same lock.
         let connected = connected(node);
         let machine = node.machine();
         let cluster = &machine.cluster;
+
         match &change.change {
             Some(Change::Add(request)) => {
-                let (urls, learner) = (&request.peer_urls, request.is_learner);
+                let urls = &request.peer_urls;
+                let learner = request.is_learner;
                 if is_strict {
                     check_strict_add(node, cluster, urls, learner, connected)?;
                 }
@@ -191,6 +200,7 @@ impl MemberChanges {
                     );
                     return Err(ApiError::LearnerNotReady.into());
                 }
+
                 if rules.strict {
                     cluster.strict_promote()?;
                 }
@@ -223,6 +233,7 @@ impl MemberChanges {
         let Ok(_one_at_a_time) = self.changing.try_acquire() else {
             return;
         };
+
         let (_, effective) = node.effective();
         let joining = effective
             .nodes()
@@ -230,6 +241,7 @@ impl MemberChanges {
         let Some((&id, peer)) = joining else {
             return;
         };
+
         node.ping_active_members().await;
         let promotion = MemberChange {
             change: Some(Change::Promote(MemberPromoteRequest { id })),
@@ -317,6 +329,7 @@ fn check_strict_remove(
     if safe.is_ok() && linked && is_needed_for_quorum(node, id) {
         safe = Err(ApiError::Unhealthy);
     }
+
     safe.inspect_err(|error| {
         warn!(
             "local-member-id" = own,
@@ -351,7 +364,8 @@ pub(super) fn responds(node: &Node, id: u64) -> bool {
 
 /// Counts the voters with a healthy link, including this member.
 fn connected(node: &Node) -> usize {
-    let (own, now) = (node.identity().member_id, node.clock().uptime());
+    let own = node.identity().member_id;
+    let now = node.clock().uptime();
     let machine = node.machine();
     let healthy = |id: u64| id == own || node.peers().is_settled(id, now);
     let voters = machine.cluster.voters();
@@ -361,25 +375,25 @@ fn connected(node: &Node) -> usize {
 /// Returns true if a learner may be promoted. etcd requires only 90% of the leader's log. But the quorum may need
 /// the new voter at once, and a tenth of an old log can be a whole snapshot.
 fn has_caught_up(node: &Node, id: u64) -> bool {
-    let (matched, last) = (matched(node, id).unwrap_or(0), node.log().last_index());
-    matched > 0 && matched * 10 >= last * 9 && takes_entries(node, id)
+    let matched = matched(node, id).unwrap_or(0);
+    let last = node.log().last_index();
+    let has_most_entries = matched > 0 && matched * 10 >= last * 9;
+    has_most_entries && takes_entries(node, id)
 }
 
 /// Returns true if a quorum that needs this member would commit the next entry soon.
 fn takes_entries(node: &Node, id: u64) -> bool {
     let matched = matched(node, id).unwrap_or(0);
-    id == node.identity().member_id || node.peers().is_fit(id) && node.is_near_log_end(matched)
+    let is_itself = id == node.identity().member_id;
+    is_itself || node.peers().is_fit(id) && node.is_near_log_end(matched)
 }
 
 /// Returns the match index of a member. `None` if it is unknown, or this member does not lead.
 fn matched(node: &Node, id: u64) -> Option<u64> {
     let metrics = node.raft().data_metrics();
     let metrics = metrics.borrow_watched();
-    metrics
-        .replication
-        .as_ref()?
-        .get(&id)?
-        .map(|last| last.index())
+    let last = metrics.replication.as_ref()?.get(&id)?;
+    last.map(|last| last.index())
 }
 
 /// Returns true if the member has served clients, or has responded to this process.
@@ -399,6 +413,7 @@ pub(super) async fn append_change(node: &Node, change: &MemberChange) -> Result<
         .nodes()
         .map(|(id, peer)| (*id, peer.clone()))
         .collect();
+
     match &change.change {
         Some(Change::Add(request)) => {
             let mut peer_urls = request.peer_urls.clone();
@@ -448,6 +463,7 @@ pub(super) async fn append_change(node: &Node, change: &MemberChange) -> Result<
         }
         None => return Err(ApiError::MemberNotFound.into()),
     }
+
     append_members(node, log_id, voters, nodes).await
 }
 
@@ -462,6 +478,7 @@ pub(super) async fn append_members(
         warn!(error = %error, "rejecting member change: the new membership is invalid");
         ApiError::MemberNotFound
     })?;
+
     let unchanged = Precondition::LastMembershipLogId {
         last_membership_log_id: log_id,
     };

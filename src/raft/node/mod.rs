@@ -239,7 +239,9 @@ impl Node {
     ) -> Result<Node, Fault> {
         let is_new = opened.plan.is_none() && opened.log.bounds().0.is_none();
         let components = Components::new(&opened, &options, &environment);
-        let (identity, timing) = (opened.identity, options.timing);
+        let identity = opened.identity;
+        let timing = options.timing;
+
         let threads = environment.threads.clone().unwrap_or_else(Threads::current);
         let tasks = Supervisor::new(threads).group(Group::Node);
         let links = Arc::new(Links::new(
@@ -249,10 +251,12 @@ impl Node {
             timing.election,
             tasks.clone(),
         ));
+
         let hook = environment.before_first_append.clone();
         let raft = components.build(config, &links, &tasks, hook).await?;
         let term = raft.metrics().borrow_watched().current_term;
         let role = Arc::new(Role::new(term));
+
         let (send_proposals, proposals) = mpsc::unbounded_channel();
         let (send_forwarded, forwarded) = mpsc::channel(MAX_FORWARDED);
         let (send_reads, reads) = mpsc::channel(reads::QUEUED_READS);
@@ -320,6 +324,7 @@ impl Node {
             forwarded,
             stop: inner.tasks.stop.clone(),
         };
+
         let tasks = &inner.tasks;
         tasks.spawn_graceful("propose", proposer.run());
         tasks.spawn("read index", node.clone().confirm_reads(reads));
@@ -352,18 +357,21 @@ impl Node {
                 started => started.map_err(|error| cannot_start(&error))?,
             }
         }
+
         // openraft handles requests in order, and reports its membership before the first one.
         let has_handled_requests = async || {
             let asked = raft.with_raft_state(|_| ()).await;
             asked.map_err(|fatal| cannot_start(&fatal))
         };
         has_handled_requests().await?;
+
         if log.is_sole_voter() {
             // A sole voter need not wait for an election timeout.
             let elected = raft.trigger().elect(false).await;
             elected.map_err(|fatal| cannot_start(&fatal))?;
             has_handled_requests().await?;
         }
+
         raft.runtime_config().elect(true);
         Ok(())
     }
@@ -394,7 +402,9 @@ impl Node {
             error!(error = %error, "failed to stop consensus cleanly");
         }
         inner.tasks.finish().await;
-        let (tables, log) = (inner.state.tables.clone(), inner.log.clone());
+
+        let tables = inner.state.tables.clone();
+        let log = inner.log.clone();
         let checkpointer = self.checkpointer();
         let closed = blocking(move || {
             checkpointer.close();
@@ -403,6 +413,7 @@ impl Node {
         for fault in closed.await.into_iter().filter_map(Result::err) {
             error!(error = %fault, "failed to close storage cleanly");
         }
+
         inner.lock.lock().take();
     }
 }

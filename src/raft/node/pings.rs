@@ -38,6 +38,7 @@ impl Node {
         let mut views = self.leadership();
         let mut asked = BTreeSet::new();
         let mut answers = FuturesUnordered::new();
+
         loop {
             tokio::select! {
                 biased;
@@ -53,19 +54,22 @@ impl Node {
                 Ok(()) = views.changed() => next = Instant::now(),
                 () = tokio::time::sleep_until(next) => {
                     let view = self.view();
-                    let (term, led) = (view.term, view.is_live);
+                    let term = view.term;
+                    let led = view.is_live;
                     // If the leader has gone with its term, an election is in progress, usually for a transfer. A
                     // campaign would disrupt it, so pause as after one of this member.
                     let before = std::mem::replace(&mut led_in, led.then_some(term));
                     if !led && before.is_some_and(|before| before < term) {
                         campaigned = Some(self.clock().uptime());
                     }
+
                     let is_removed = self.cluster().is_removed(self.identity().member_id);
                     let is_steady = led && !is_removed;
                     next = Instant::now() + if is_steady { INTERVAL } else { LEADERLESS_INTERVAL };
                     if !led && !self.stalls().is_slow() {
                         self.campaign(&mut campaigned).await;
                     }
+
                     self.log_foreign();
                     let others = self.others();
                     self.peers().retain(&others);
@@ -75,6 +79,7 @@ impl Node {
                             answers.push(self.ping(id));
                         }
                     }
+
                     if is_removed && !self.leads() {
                         self.0.removed.cancel();
                     }
@@ -99,6 +104,7 @@ impl Node {
         let own = self.identity().member_id;
         let (_, effective) = self.effective();
         let cluster = self.cluster();
+
         let mut others = BTreeSet::new();
         // The links also learn this member's own URLs, which they send with each new connection.
         let mut learn = |id, urls: &[String]| {
@@ -113,6 +119,7 @@ impl Node {
         for member in cluster.members() {
             learn(member.id, &member.peer_urls);
         }
+
         others.remove(&own);
         others
     }
@@ -123,7 +130,8 @@ impl Node {
     ) -> impl Future<Output = (u64, Result<Answer, LinkError>, Duration)> + Send + use<> {
         let link = self.links().to(id, Lane::Control);
         let ask = Ask::Ping(Ping {});
-        let (clock, timeout) = (self.clock().clone(), self.timing().election);
+        let clock = self.clock().clone();
+        let timeout = self.timing().election;
         async move {
             let start = clock.uptime();
             let answer = link.ask_within(ask, timeout).await;
@@ -143,12 +151,14 @@ impl Node {
         let Some(foreign) = self.peers().foreign.take_due(now) else {
             return;
         };
+
         let cluster = self.cluster();
         let name = |id: &u64| match cluster.member(*id) {
             Some(member) => format!("{id:x} ({})", member.peer_urls.join(",")),
             None => format!("{id:x}"),
         };
         let members: Vec<String> = foreign.iter().map(name).collect();
+
         if self.has_leader() {
             return warn!(
                 "foreign-members" = ?raw(members),
@@ -169,15 +179,15 @@ impl Node {
     }
 
     fn handle_ping_result(&self, id: u64, answer: Result<Answer, LinkError>, took: Duration) {
-        let (own, peer) = (
-            format!("{:x}", self.identity().member_id),
-            format!("{id:x}"),
-        );
+        let own = format!("{:x}", self.identity().member_id);
+        let peer = format!("{id:x}");
         let active = metrics::ACTIVE_PEERS.with_label_values(&[&own, &peer]);
+
         // One report is enough: the peer has applied the removal, and belongs to the same cluster.
         if matches!(&answer, Ok(Answer::Refusal(refusal)) if refusal.removed) {
             return self.0.removed.cancel();
         }
+
         let is_foreign = match &answer {
             Ok(Answer::Refusal(refusal)) => refusal.foreign,
             Ok(_) => false,
@@ -186,6 +196,7 @@ impl Node {
         if is_foreign {
             self.record_foreign(id);
         }
+
         match answer {
             Ok(Answer::Pong(pong)) => {
                 active.set(1);
@@ -210,6 +221,7 @@ impl Node {
             .with_label_values(&[&peer])
             .observe(took.as_secs_f64());
         self.peers().record_round_trip(id, took);
+
         let now = self.clock().uptime();
         if self.peers().answered(id, pong, now) {
             info!(
@@ -223,12 +235,14 @@ impl Node {
                 "remote-peer-id" = peer,
                 "established TCP streaming connection with remote peer"
             );
+
             // The member is reachable again, so end openraft's retry backoff for it.
             let raft = self.raft().clone();
             self.tasks().spawn_consensus("reset backoff", async move {
                 raft.trigger().reset_backoff([id]).await.ok();
             });
         }
+
         self.compare_hashes(&pong.marks);
     }
 
@@ -246,6 +260,7 @@ impl Node {
                 error, "peer became inactive (message send to peer failed)"
             );
         }
+
         if !is_foreign && let Some(trips) = self.peers().silence_to_log(id, now) {
             let last = Duration::from_secs_f64(trips.last);
             warn!(
@@ -266,6 +281,7 @@ impl Node {
         let Some(own) = self.state().hashes.difference(theirs) else {
             return;
         };
+
         let mut reported = self.peers().hashes(own.index);
         reported.push((self.identity().member_id, own.hash));
         let members = self.cluster().members().len();
@@ -273,6 +289,7 @@ impl Node {
             if self.has_alarm(AlarmType::Corrupt, member_id) {
                 continue;
             }
+
             error!(
                 index = own.index,
                 "member-id" = format!("{member_id:x}"),

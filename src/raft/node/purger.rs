@@ -33,20 +33,24 @@ pub(super) struct Purger {
 impl Purger {
     /// Runs until the node stops.
     pub(super) async fn run(self) {
-        let (log, options) = (self.node.log(), &self.options);
+        let log = self.node.log();
+        let options = &self.options;
         let mut applied = self.node.applied();
         // The bytes that were appended to the log before the last snapshot.
         let mut appended = 0;
         while self.purge().await.is_ok() {
             tokio::time::sleep(SNAPSHOT_PAUSE).await;
+
             let snapshot = snapshot_index(&self.node);
             let due = applied.wait_for(|applied| {
                 applied.index >= snapshot.saturating_add(options.snapshot_count.max(1))
                     || log.appended() - appended >= options.tables.bytes as u64
             });
             let is_due = tokio::time::timeout(PURGE_EVERY, due).await.is_ok();
+
             // A member with a low disk may get no further entries that make a snapshot due.
-            if is_due || self.node.is_disk_low() && self.node.state().index() > snapshot {
+            let needs_space = || self.node.is_disk_low() && self.node.state().index() > snapshot;
+            if is_due || needs_space() {
                 appended = log.appended();
                 take_snapshot(&self.node).await;
             }
@@ -54,7 +58,9 @@ impl Purger {
     }
 
     async fn purge(&self) -> Result<(), Ended<Types>> {
-        let (log, snapshot) = (self.node.log(), snapshot_index(&self.node));
+        let log = self.node.log();
+        let snapshot = snapshot_index(&self.node);
+
         // The log may grow to the size of the data, because a snapshot is cheaper to send only then.
         let limit = self.node.tables().size().max(self.options.kept_log_bytes);
         let surplus = log
@@ -62,6 +68,7 @@ impl Purger {
             .unwrap_or(0)
             .min(snapshot);
         self.retention.give_up(surplus);
+
         let held = self.retention.held(snapshot, &self.node.progress());
         let kept = if log.is_alone() {
             0
@@ -72,6 +79,7 @@ impl Purger {
             .saturating_sub(kept)
             .min(held.unwrap_or(u64::MAX))
             .max(surplus);
+
         if upto > log.bounds().1.index().unwrap_or(0) {
             self.node.raft().trigger().purge_log(upto).await?;
         }
@@ -95,12 +103,14 @@ pub(super) async fn purge_applied(node: &Node) {
 }
 
 async fn take_snapshot(node: &Node) {
-    let (raft, applied) = (node.raft(), node.state().index());
+    let raft = node.raft();
+    let applied = node.state().index();
     info!(
         "local-member-id" = format!("{:x}", node.identity().member_id),
         "local-member-applied-index" = applied,
         "triggering snapshot"
     );
+
     // openraft builds one snapshot at a time, and ignores triggers meanwhile.
     while snapshot_index(node) < applied {
         if raft.trigger().snapshot().await.is_err() {
@@ -112,6 +122,7 @@ async fn take_snapshot(node: &Node) {
             .metrics(is_saved, "snapshot")
             .await;
     }
+
     info!(
         "snapshot-index" = snapshot_index(node),
         "saved snapshot to disk"

@@ -60,6 +60,7 @@ impl LastQuorum {
         if needed == 0 {
             return true;
         }
+
         let (first, mut others): (Vec<u64>, Vec<u64>) = {
             let last = self.0.lock();
             voters.iter().partition(|id| last.contains(id))
@@ -69,6 +70,7 @@ impl LastQuorum {
             async move { answer.await.then_some(id) }
         };
         let mut answers: FuturesUnordered<_> = first.into_iter().map(ask).collect();
+
         let mut is_late = pin!(tokio::time::sleep(ASK_ALL_AFTER));
         let mut quorum = Vec::new();
         while quorum.len() < needed {
@@ -84,6 +86,7 @@ impl LastQuorum {
                 () = &mut is_late, if !others.is_empty() => answers.extend(others.drain(..).map(ask)),
             }
         }
+
         *self.0.lock() = quorum;
         true
     }
@@ -113,9 +116,11 @@ impl Node {
             (term, Vec::from_iter(membership.voter_ids()))
         };
         let index = self.log().read_index(term).ok_or_else(not_leader)?;
+
         let all = voters.len();
         voters.retain(|id| *id != self.identity().member_id && reader != Some((*id, term)));
         let needed = (all / 2 + 1).saturating_sub(all - voters.len());
+
         let confirms = |id| {
             let link = self.links().to(id, Lane::Control);
             let answer = link.ask(Ask::SavedTerm(SavedTerm {}));
@@ -139,7 +144,9 @@ impl Node {
         if !view.is_established || !self.log().is_sole_voter() {
             return None;
         }
-        let (term, index) = (view.term, self.log().read_index(view.term)?);
+
+        let term = view.term;
+        let index = self.log().read_index(view.term)?;
         Some(LogId { term, index })
     }
 
@@ -148,6 +155,7 @@ impl Node {
         if let Some(end) = self.index_if_alone() {
             return Some(end);
         }
+
         let (waiter, result) = oneshot::channel();
         self.0.reads.send(waiter).await.ok()?;
         self.0.removed.run_until_cancelled(result).await?.ok()
@@ -200,6 +208,7 @@ impl Node {
                     );
                 }
             }
+
             round.retain(|read| !read.is_closed());
             if round.is_empty() {
                 return None;

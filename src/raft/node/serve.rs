@@ -104,6 +104,7 @@ impl Node {
         if is_addressed {
             self.peers().connected(from);
         }
+
         let connection = Arc::new(Connection {
             node: self.clone(),
             from,
@@ -115,6 +116,7 @@ impl Node {
             clients: Semaphore::new(MAX_CLIENT_REQUESTS),
         });
         let served = connection.answer_requests(wire).await;
+
         if is_addressed && self.peers().disconnected(from) {
             self.peers().changed.notify_one();
             self.on_disconnect(from);
@@ -136,6 +138,7 @@ impl Node {
         if self.state().incarnation() != 0 || !ids.any(|id| self.log().contradicts(id)) {
             return Ok(());
         }
+
         let fault = Fault::Diverged(
             "this member has committed entries that the leader lacks: etcd has run again after other members moved to \
              kv, so there are two histories. To keep that of kv, empty the directories of this member, and start it \
@@ -214,9 +217,12 @@ impl<L: LeaseService> Connection<L> {
         let (read, mut write) = tokio::io::split(wire);
         let mut frames = Frames::new(read).counted(from);
         let sent = metrics::PEER_SENT_BYTES.with_label_values(&[&format!("{from:x}")]);
+
         // The futures are first polled in arrival order, so the requests reach openraft in that order.
         let mut answers = FuturesUnordered::new();
-        let (mut out, mut limit) = (BytesMut::new(), MAX_PENDING_REQUESTS);
+        let mut out = BytesMut::new();
+        let mut limit = MAX_PENDING_REQUESTS;
+
         loop {
             let for_clients = MAX_CLIENT_REQUESTS - self.clients.available_permits();
             tokio::select! {
@@ -259,13 +265,15 @@ impl<L: LeaseService> Connection<L> {
         if let Some(introduction) = request.introduction {
             self.introduction.get_or_init(|| introduction);
         }
+
         // A leader that has removed itself still has to hand over, or writes would pause for an election timeout.
-        let hands_over = self.is_addressed
-            && self.from == self.node.view().leader
-            && matches!(
-                request.ask,
-                Some(Ask::Append(_) | Ask::Transfer(_) | Ask::Ping(_) | Ask::SavedTerm(_))
-            );
+        let is_from_leader = self.is_addressed && self.from == self.node.view().leader;
+        let is_part_of_transfer = matches!(
+            request.ask,
+            Some(Ask::Append(_) | Ask::Transfer(_) | Ask::Ping(_) | Ask::SavedTerm(_))
+        );
+        let hands_over = is_from_leader && is_part_of_transfer;
+
         let answer = match request.ask {
             _ if let Some(refusal) = self.objection(request.incarnation) => {
                 Answer::Refusal(refusal)
@@ -303,7 +311,8 @@ impl<L: LeaseService> Connection<L> {
     /// member if the request shows that this member's data is outdated.
     fn objection(&self, incarnation: u64) -> Option<Refusal> {
         let introduction = self.introduction.get()?;
-        let (node, from) = (&self.node, self.from);
+        let node = &self.node;
+        let from = self.from;
         let receiver = Receiver {
             incarnation: node.state().incarnation(),
             last: node.log().reached(),
@@ -311,6 +320,7 @@ impl<L: LeaseService> Connection<L> {
             is_new: node.0.is_new,
             is_alone_without_sender: node.log().is_alone() && !node.cluster().knows(from),
         };
+
         let has_started = || node.state().cluster().has_started(from);
         match receiver.objection(incarnation, introduction, has_started)? {
             Rejection::Foreign => {
@@ -380,6 +390,7 @@ impl<L: LeaseService> Connection<L> {
                     Ok(node.0.changes.admit(&node, id, &join).await.err())
                 });
                 let obstacle = obstacle.await?;
+
                 match &obstacle {
                     None => (self.log_join)(&joiner, Ok(())),
                     Some(Obstacle::Rejected(reason)) => (self.log_join)(&joiner, Err(reason)),
@@ -389,7 +400,8 @@ impl<L: LeaseService> Connection<L> {
             }
             Ask::Hello(_) => Answer::Greeting(node.greet(self.from)),
             Ask::Renew(request) => {
-                let (leases, renewal) = (self.leases.clone(), request.clone());
+                let leases = self.leases.clone();
+                let renewal = request.clone();
                 let renewed = self.on_main(async move |_| leases.renew_here(&renewal).await);
                 let late = || self.leases.record_late_renewal(&request);
                 let renewed = self.with_timeout(async { Ok(renewed.await) }).await;
@@ -427,6 +439,7 @@ impl<L: LeaseService> Connection<L> {
     async fn append(&self, append: Append) -> Result<Answer, Error> {
         self.check_levels(&append)?;
         let request = message::read_append(append).map_err(damaged)?;
+
         // Record the contact before openraft reports the leader, so that a known leader always counts as alive.
         if self.node.vote() <= request.vote {
             self.node
@@ -435,11 +448,13 @@ impl<L: LeaseService> Connection<L> {
             self.node
                 .check_same_history(ids.chain(request.prev_log_id))?;
         }
+
         // Reject entries while the disk hangs. openraft may be blocked saving a vote, and would queue every
         // retransmission in memory.
         if !request.entries.is_empty() && self.node.disk_hangs() {
             return Ok(refuse("disk writes of this member hang"));
         }
+
         let response = self.node.raft().append_entries(request).await;
         let response = response.map_err(stopped)?;
         Ok(Answer::Appended(message::appended(&response)))
@@ -475,16 +490,19 @@ impl<L: LeaseService> Connection<L> {
         entry::check_level(&forward.entry)?;
         let read = LogEntry::decode(forward.entry.clone());
         let read = read.map_err(|error| damaged(error.into()))?;
+
         // Every member must be able to apply every log entry, so unknown commands are rejected.
         let is_known = |proposal: &Proposal| {
             let request = proposal.request.as_ref();
             request.is_some_and(|request| request.command.is_some())
         };
-        let proposals = &read.proposals;
-        if proposals.is_empty() || !proposals.iter().all(is_known) || read.membership.is_some() {
+        let has_known_proposals = !read.proposals.is_empty() && read.proposals.iter().all(is_known);
+        if !has_known_proposals || read.membership.is_some() {
             return Err(damaged(io::ErrorKind::InvalidData.into()));
         }
-        let (mut proposals, no_space) = (read.proposals, self.node.lacks_space());
+
+        let mut proposals = read.proposals;
+        let no_space = self.node.lacks_space();
         if no_space {
             proposals.retain(|proposal| !command::needs_space(proposal));
         }
@@ -492,6 +510,7 @@ impl<L: LeaseService> Connection<L> {
             let taken = true;
             return Ok(Answer::Forwarded(Forwarded { taken, no_space }));
         }
+
         let (taken, result) = oneshot::channel();
         let forwarded = propose::Forwarded {
             term: forward.term,
@@ -523,12 +542,15 @@ impl<L: LeaseService> Connection<L> {
             return Ok(Answer::Snapshot(entry::vote_record(&own)));
         }
         self.node.record_leader_contact(*vote.leader_id().node_id());
+
         // Begin no transfer during a stall. Each attempt would hang in one more thread, and pause the leader's
         // compaction until it times out. An installation also waits for a running apply, and all votes wait behind it.
         if let Some(stall) = self.node.stall().filter(|_| part.offset == 0) {
             return Ok(refuse(stall));
         }
-        let (installer, from) = (self.node.0.installer.clone(), format!("{:x}", self.from));
+
+        let installer = self.node.0.installer.clone();
+        let from = format!("{:x}", self.from);
         let begun = self.snapshot.lock().take();
         if begun.is_none() && part.offset > 0 {
             return Ok(refuse("an earlier chunk of this snapshot was rejected"));
@@ -538,10 +560,12 @@ impl<L: LeaseService> Connection<L> {
             receiver.push(part.offset, &part.data).map(|()| receiver)
         };
         let receiver = blocking(push).await?;
+
         if !part.last {
             *self.snapshot.lock() = Some(receiver);
             return Ok(Answer::Snapshot(entry::vote_record(&vote)));
         }
+
         let (meta, received) = blocking(move || receiver.finish()).await?;
         let snapshot = Snapshot {
             meta,
@@ -549,6 +573,7 @@ impl<L: LeaseService> Connection<L> {
         };
         let install = self.node.raft().install_full_snapshot(vote, snapshot);
         let vote = install.await.map_err(stopped)?.vote;
+
         let from = format!("{:x}", self.from);
         metrics::SNAPSHOT_RECEIVE_SUCCESS
             .with_label_values(&[&from])

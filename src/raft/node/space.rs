@@ -33,11 +33,14 @@ impl DiskSpace {
 }
 
 pub(super) async fn watch(node: Node) {
-    let (mut was_low, mut applied) = (false, node.applied());
+    let mut was_low = false;
+    let mut applied = node.applied();
     let mut has_warned = false;
     loop {
         stop_if_damaged(&node, &mut has_warned).await;
-        let (space, buffered) = (node.0.space.free.clone(), node.tables().buffered());
+
+        let space = node.0.space.free.clone();
+        let buffered = node.tables().buffered();
         let low = blocking(move || space.measure(buffered).map(ToOwned::to_owned)).await;
         match (was_low, &low) {
             (false, Some(path)) => {
@@ -51,11 +54,13 @@ pub(super) async fn watch(node: Node) {
             _ => {}
         }
         was_low = low.is_some();
+
         let is_short = is_quorum_low(&node);
         node.0
             .space
             .is_quorum_low
             .store(is_short, Ordering::Relaxed);
+
         tokio::time::sleep(MEASURE_EVERY).await;
         if !was_low && !is_short {
             tokio::time::timeout(IDLE_WAIT, applied.changed())
@@ -70,7 +75,9 @@ async fn stop_if_damaged(node: &Node, has_warned: &mut bool) {
     let Some(damage) = node.tables().damage().filter(|_| is_dispensable(node)) else {
         return;
     };
-    let (space, bytes) = (node.0.space.free.clone(), node.tables().size());
+
+    let space = node.0.space.free.clone();
+    let bytes = node.tables().size();
     if !blocking(move || space.fits(bytes)).await {
         if !std::mem::replace(has_warned, true) {
             warn!(
@@ -81,6 +88,7 @@ async fn stop_if_damaged(node: &Node, has_warned: &mut bool) {
         }
         return;
     }
+
     // Each damaged member reports itself as unfit before it asks. So of two, at least one learns of the other.
     node.ping_active_members().await;
     if is_dispensable(node) {
@@ -90,7 +98,8 @@ async fn stop_if_damaged(node: &Node, has_warned: &mut bool) {
 
 /// Returns true if a majority of the voters are other members that are connected and fit.
 fn is_dispensable(node: &Node) -> bool {
-    let (own, peers) = (node.identity().member_id, node.peers());
+    let own = node.identity().member_id;
+    let peers = node.peers();
     let is_here = |id: u64| id != own && peers.is_connected(id) && peers.is_fit(id);
     let voters: Vec<u64> = node.raft().voter_ids().collect();
     voters.iter().filter(|id| is_here(**id)).count() > voters.len() / 2

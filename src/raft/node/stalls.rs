@@ -100,7 +100,9 @@ impl Computation {
         let times = self.cpu_time.zip(cpu_time);
         let is_running = applied == self.applied
             && times.is_some_and(|(before, now)| now >= before + COMPUTING_TIME);
-        (self.applied, self.cpu_time) = (applied, cpu_time);
+        self.applied = applied;
+        self.cpu_time = cpu_time;
+
         self.checks = if is_running {
             self.checks + 1
         } else {
@@ -131,12 +133,15 @@ impl Watchdog {
             let probe = |thread| task::spawn_on("probe thread", thread, async {});
             self.probes = threads.map(probe).collect();
         }
+
         // A shutdown leaves unapplied entries for the next start. They do not count as a stall.
         let is_running = !node.0.tasks.stop.is_cancelled();
         let is_behind = node.is_behind() && (is_running || node.stall() == Some(Stall::Apply));
-        let (log, tables) = (node.log(), node.tables());
+        let log = node.log();
+        let tables = node.tables();
         let (is_flushing, flushes) = tables.progress();
         let flush = self.flush.check(is_flushing, flushes);
+
         let applied = node.state().index();
         let is_locked = node.state().machine.is_locked();
         let cpu_time = is_locked.then(threads::cpu_time).flatten();
@@ -146,6 +151,7 @@ impl Watchdog {
             let loaded = node.state().loaded.load(Ordering::Relaxed);
             self.apply.check(is_behind, applied + loaded);
         }
+
         let waits = [
             (Stall::Log, self.log.check(log.is_writing(), log.durable())),
             (Stall::Thread, self.threads.time),
@@ -154,14 +160,15 @@ impl Watchdog {
         ];
         let limit = STALLED_AFTER.max(STALLED_AFTER_ELECTIONS * node.timing().election);
         let computed = self.computation.checks;
-        let stuck = self
-            .stuck
-            .check(node.has_leader() && !node.follows_leader(), 0);
+        let is_delayed = waits.iter().any(|wait| wait.1 >= limit / 2);
+        let computes_long = is_computing && CHECK_INTERVAL * computed >= limit / 2;
+        let ignores_leader = node.has_leader() && !node.follows_leader();
+        let stuck = self.stuck.check(ignores_leader, 0);
+
         Progress {
             is_stuck: stuck >= STALLED_AFTER_ELECTIONS * node.timing().election,
             stall: waits.iter().find(|wait| wait.1 >= limit).map(|wait| wait.0),
-            is_slow: waits.iter().any(|wait| wait.1 >= limit / 2)
-                || is_computing && CHECK_INTERVAL * computed >= limit / 2,
+            is_slow: is_delayed || computes_long,
             computed,
         }
     }
@@ -181,6 +188,7 @@ impl Stalls {
         self.progress
             .send_if_modified(|progress| std::mem::replace(progress, now) != now);
         metrics::STALLED.set(i64::from(now.stall.is_some()));
+
         match now.stall {
             stall if stall == before.stall => {}
             Some(stall) => error!(
@@ -265,6 +273,7 @@ pub(super) async fn transfer_when_unfit(node: Node) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let view = node.view();
         let silence = silence.check(view.leads && !view.is_live, view.term);
+
         // Pause between transfers, because the successor may have the same problem. A stall needs no pause:
         // `is_prepared` rejects a stalled successor.
         let now = node.clock().uptime();
@@ -273,6 +282,7 @@ pub(super) async fn transfer_when_unfit(node: Node) {
         if pauses || !view.leads {
             continue;
         }
+
         // Followers that still get the heartbeats of such a leader elect no other.
         let is_cut_off = silence >= CUT_OFF_ELECTIONS * node.timing().election
             || node
@@ -282,6 +292,7 @@ pub(super) async fn transfer_when_unfit(node: Node) {
         let Some(reason) = unfit_reason(&node).or(cut_off) else {
             continue;
         };
+
         for to in node.successors() {
             if node.is_prepared(to).await && node.hand_over(to).await.is_ok() {
                 warn!(

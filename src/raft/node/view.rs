@@ -282,7 +282,8 @@ impl Node {
     pub fn has_urgent_compaction(&self, before: u64) -> bool {
         let growth = self.tables().live().saturating_sub(before);
         growth > 0 && {
-            let (size, machine) = (self.size(), self.machine());
+            let size = self.size();
+            let machine = self.machine();
             machine.is_over_quota(growth / 3, size) && machine.store.is_reclaiming()
         }
     }

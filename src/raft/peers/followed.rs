@@ -36,6 +36,7 @@ impl Followed {
         let mut followers = self.0.lock();
         let known = followers.entry(id).or_default();
         (known.term, known.last) = (known.term, known.last).max((term, synced));
+
         // Both entries must come from the log of one leader. An entry that was acknowledged in an earlier term may have
         // been truncated before it was committed.
         if known.term == term {

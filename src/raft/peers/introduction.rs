@@ -66,6 +66,7 @@ impl Receiver {
         if is_foreign || self.is_alone_without_sender {
             return Some(Rejection::Foreign);
         }
+
         let has_lost_entries = self.last.lacks(self.expected(introduction));
         (has_lost_entries && incarnation != 0 && !self.is_new).then_some(Rejection::Outdated)
     }

@@ -194,7 +194,7 @@ impl Links {
     fn create(&self, to: u64, lane: Lane, timeout: Duration) -> Link {
         // The queue of requests is unbounded, because `Link::ask` never waits. Callers limit their pending requests.
         let (queue, requests) = mpsc::unbounded_channel();
-        let use_connection = LinkTask {
+        let task = LinkTask {
             own: self.own,
             sign: self.sign.clone(),
             followed: self.followed.clone(),
@@ -206,8 +206,7 @@ impl Links {
             requests,
             number: 0,
         };
-        self.tasks
-            .spawn_consensus("peer link", use_connection.run());
+        self.tasks.spawn_consensus("peer link", task.run());
         Link { to, queue }
     }
 }
@@ -293,12 +292,15 @@ impl LinkTask {
         let (read, write) = tokio::io::split(wire);
         let frames = Frames::new(read).counted(self.to);
         let waiting = Waiting::default();
-        let (timeout, interval) = (self.timeout, self.connect_timeout);
+        let timeout = self.timeout;
+        let interval = self.connect_timeout;
+
         let error = tokio::select! {
             biased;
             error = read_responses(frames, &waiting, timeout, interval) => error,
             error = self.write_requests(write, &waiting, first) => error,
         };
+
         for (_, _, waiter) in waiting.into_inner().requests.into_values() {
             self.fail(waiter, &error, true);
         }
@@ -314,6 +316,7 @@ impl LinkTask {
         let mut next = Some(first);
         let mut is_first = true;
         let sent = metrics::PEER_SENT_BYTES.with_label_values(&[&format!("{:x}", self.to)]);
+
         loop {
             while let Some(Request { ask, waiter }) = next {
                 // Skip cancelled requests, which would only delay others on a slow network.
@@ -329,21 +332,25 @@ impl LinkTask {
                     };
                     (self.sign)(self.to, is_first.then_some(&*self.followed), &mut request);
                     is_first = false;
+
                     write_frame(&mut out, self.number, &request);
                     let bytes = (out.len() - before) as u64 * ways;
                     waiting.lock().add(self.number, bytes, waiter);
                 }
+
                 next = if out.len() < WRITE_BYTES {
                     self.requests.try_recv().ok()
                 } else {
                     None
                 };
             }
+
             if let Err(error) = send(&mut write, &out).await {
                 return error;
             }
             sent.inc_by(out.len() as u64);
             out.clear();
+
             next = self.requests.recv().await;
             if next.is_none() {
                 return io::ErrorKind::NotConnected.into();
@@ -377,6 +384,7 @@ pub(crate) async fn ask_once(mut wire: Box<dyn Wire>, ask: Ask) -> io::Result<An
     };
     write_frame(&mut out, 1, &request);
     send(&mut wire, &out).await?;
+
     let answered = Frames::new(wire).next::<PeerResponse>().await?;
     let answer = answered.and_then(|(_, response)| response.answer);
     answer.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
@@ -402,6 +410,7 @@ async fn read_responses(
             Ok(Err(error)) => return error,
             Err(_) => {}
         }
+
         let oldest = waiting
             .lock()
             .requests

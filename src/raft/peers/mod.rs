@@ -63,9 +63,10 @@ impl Peers {
         peer.missed = 0;
         peer.inactive_since = None;
         peer.silent_since = None;
-        peer.active_since
-            .replace(peer.active_since.unwrap_or(now))
-            .is_none()
+
+        let was_inactive = peer.active_since.is_none();
+        peer.active_since.get_or_insert(now);
+        was_inactive
     }
 
     /// Records a failed ping. Returns true if the member was active before.
@@ -154,7 +155,8 @@ impl Peers {
 
     /// Returns true if a majority of the voters responds, but reports that its own pings to this member fail.
     pub(super) fn is_unreachable_for_majority(&self, voters: Vec<u64>) -> bool {
-        let (peers, count) = (self.known.lock(), voters.len());
+        let peers = self.known.lock();
+        let count = voters.len();
         let without = voters.into_iter().filter_map(|id| peers.get(&id));
         let without = without.filter(|peer| peer.active_since.is_some() && peer.pong.unanswered);
         without.count() > count / 2

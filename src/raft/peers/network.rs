@@ -111,17 +111,19 @@ impl Client {
             retention,
             ..
         } = &self.network;
+
         // Raise the commit index before it is sent. The receiver may acknowledge these writes to clients before
         // openraft reports the commit here, and a read on another thread would miss them: see `Node::read_index`.
         let commit = request.leader_commit;
         log.raise_committed(commit.map_or(0, |id| id.index()));
-        let (to, term) = (self.link.to, request.vote.leader_id().term());
-        let (previous, last) = (
-            request.prev_log_id,
-            request.entries.last().map(|entry| entry.log_id),
-        );
+
+        let to = self.link.to;
+        let term = request.vote.leader_id().term();
+        let previous = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id);
         links.appends.sent.fetch_add(1, Ordering::Relaxed);
         let answer = self.link.ask(Ask::Append(append));
+
         async move {
             let answer = answer.await.map_err(|error| unreachable(&error))?;
             let result = match &answer {
@@ -131,12 +133,13 @@ impl Client {
                 _ => None,
             };
             let result = result.ok_or_else(|| self.unexpected(answer))?;
+
             match &result {
                 Ok(matched) => {
                     links.followed.accepted(to, term, last, commit);
                     // openraft does not purge entries while it sends them, so end the stream.
-                    if !self.heartbeats && retention.is_given_up(matched.map_or(0, |id| id.index()))
-                    {
+                    let matched = matched.map_or(0, |id| id.index());
+                    if !self.heartbeats && retention.is_given_up(matched) {
                         return Err(self.failed("its log is too far behind; it needs a snapshot"));
                     }
                 }
@@ -183,7 +186,8 @@ impl RaftNetworkV2<Types> for Client {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
-        let (client, capacity) = (&*self, Arc::new(Semaphore::new(APPEND_BYTES_IN_FLIGHT)));
+        let client = &*self;
+        let capacity = Arc::new(Semaphore::new(APPEND_BYTES_IN_FLIGHT));
         let sent = input.then(move |request| {
             let append = message::append(&request);
             // Count the decoded size too: the follower keeps the decoded entries in memory until they are durable.
@@ -195,6 +199,7 @@ impl RaftNetworkV2<Types> for Client {
             let permit = capacity.clone().acquire_many_owned(permits);
             permit.map(move |permit| client.send(&request, append).inspect(|_| drop(permit)))
         });
+
         let responses = sent.buffered(APPENDS_IN_FLIGHT).boxed();
         let appends = stream::unfold(Some(responses), |responses| async move {
             let mut responses = responses?;
@@ -229,10 +234,12 @@ impl RaftNetworkV2<Types> for Client {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let (network, to) = (&self.network, self.link.to);
+        let network = &self.network;
+        let to = self.link.to;
         let sender = Sender::new(&network.state, &network.retention, vote, &snapshot.meta, to);
         // Use a new connection, because the connection of an earlier snapshot transfer may still hang.
         let link = network.links.separate(to, Lane::Snapshot);
+
         let send = async {
             // Ping first, so that a member that is down does not pause log purging.
             let ping = link.ask_within(Ask::Ping(Ping {}), PING_TIMEOUT);
@@ -247,6 +254,7 @@ impl RaftNetworkV2<Types> for Client {
                     timeout: PING_TIMEOUT,
                 }));
             }
+
             let sent = sender.send(&link).await;
             sent.map_err(|error| Unreachable::new(&error).into())
         };
@@ -254,9 +262,11 @@ impl RaftNetworkV2<Types> for Client {
             theirs = send => theirs?,
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
+
         if theirs == vote {
             // The member has acknowledged all entries of the snapshot, and they are committed.
-            let (term, last) = (vote.leader_id().term(), snapshot.meta.last_log_id);
+            let term = vote.leader_id().term();
+            let last = snapshot.meta.last_log_id;
             network.links.followed.accepted(to, term, last, last);
         }
         Ok(SnapshotResponse::new(theirs))

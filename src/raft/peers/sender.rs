@@ -72,10 +72,12 @@ impl Sender {
         let to = format!("{:x}", self.to);
         let start = Instant::now();
         info!(to, "sending merged snapshot");
+
         let in_flight =
             ActiveTransfer::new(metrics::SNAPSHOT_SEND_INFLIGHTS.with_label_values(&[&to]));
         let sent = self.transfer(link).await;
         drop(in_flight);
+
         let took = start.elapsed();
         match &sent {
             Ok((_, bytes)) => {
@@ -94,6 +96,7 @@ impl Sender {
                 warn!(to, error = %error, "failed to send database snapshot");
             }
         }
+
         if self.is_full {
             tokio::time::sleep(DISK_FULL_PAUSE).await;
         }
@@ -104,11 +107,14 @@ impl Sender {
         self.retention.keep_for(self.to);
         let to = self.to;
         let failed = |reason: String| LinkError::after(to, reason);
+
         let state = self.state.clone();
         let mut export = blocking(move || Export::begin(&state.machine.read())).await;
         let applied = export.header().applied.map_or(0, |applied| applied.index);
         assert!(applied >= self.from, "the applied index never decreases");
-        let (mut offset, mut piece) = (0, Some(Bytes::new()));
+
+        let mut offset = 0;
+        let mut piece = Some(Bytes::new());
         let window = BYTES_IN_FLIGHT.min(BUDGET.limit() / 32) as u64;
         // The offset and the response of each chunk in flight.
         let mut unanswered = VecDeque::new();
@@ -123,6 +129,7 @@ impl Sender {
                 .await;
                 piece = next.map_err(|fault| failed(fault.to_string()))?;
             }
+
             let data = piece
                 .as_mut()
                 .map(|piece| piece.split_to(piece.len().min(CHUNK_BYTES)));
@@ -132,9 +139,11 @@ impl Sender {
                 last: data.is_none(),
                 data: data.unwrap_or_default(),
             };
-            let (start, last) = (offset, part.last);
+            let start = offset;
+            let last = part.last;
             offset += part.data.len() as u64;
             unanswered.push_back((start, link.ask(Ask::Snapshot(part))));
+
             while let Some((_, answer)) =
                 unanswered.pop_front_if(|(start, _)| last || offset - *start >= window)
             {
@@ -153,6 +162,7 @@ impl Sender {
                     }
                     _ => return Err(failed("unexpected response".into())),
                 };
+
                 if installs || vote > self.vote {
                     return Ok((vote, offset));
                 }

@@ -33,6 +33,7 @@ impl RoundTrips {
             1 => took,
             _ => self.shortest.min(took),
         };
+
         let before = took - self.average;
         self.average += before / self.answered as f64;
         self.spread += before * (took - self.average);

@@ -84,6 +84,7 @@ pub(crate) fn write_frame(out: &mut BytesMut, number: u64, message: &impl Messag
     out.put_bytes(0, 8);
     out.put_u64_le(number);
     message.encode(out).expect("the buffer grows");
+
     let length = out.len() - start - HEAD_BYTES;
     let sum = crc32c::crc32c(&out[start + 8..]);
     out[start..start + 4].copy_from_slice(&(length as u32).to_le_bytes());
@@ -124,6 +125,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
                 let message = M::decode(payload).map_err(|error| damaged(&error.to_string()))?;
                 return Ok(Some((number, message)));
             }
+
             if self.buffer.capacity() - self.buffer.len() < MIN_READ_BYTES {
                 self.buffer.reserve(READ_BYTES);
             }
@@ -134,10 +136,12 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             } else {
                 tokio::time::timeout_at(self.last_read + FRAME_TIMEOUT, read).await??
             };
+
             self.last_read = Instant::now();
             if let Some(received) = &self.received {
                 received.inc_by(read as u64);
             }
+
             if read == 0 {
                 return if self.buffer.is_empty() {
                     Ok(None)
@@ -153,8 +157,11 @@ fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<(u64, Bytes)>> {
     if buffer.len() < HEAD_BYTES {
         return Ok(None);
     }
+
     let mut head = &buffer[..HEAD_BYTES];
-    let (length, sum, number) = (head.get_u32_le(), head.get_u32_le(), head.get_u64_le());
+    let length = head.get_u32_le();
+    let sum = head.get_u32_le();
+    let number = head.get_u64_le();
     let length = length as usize;
     if length > MAX_FRAME_BYTES {
         return Err(damaged("the frame is too long"));
@@ -162,6 +169,7 @@ fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<(u64, Bytes)>> {
     if buffer.len() < HEAD_BYTES + length {
         return Ok(None);
     }
+
     let frame = buffer.split_to(HEAD_BYTES + length).freeze();
     if crc32c::crc32c(&frame[8..]) != sum {
         return Err(damaged("the frame has a wrong checksum"));

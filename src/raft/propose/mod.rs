@@ -78,8 +78,10 @@ impl Proposer {
         let mut route = self.role.view.subscribe();
         let mut queue = Queue::default();
         let mut in_flight = FuturesUnordered::<Submission>::new();
-        let (mut is_paused, mut pause) = (false, FIRST_PAUSE);
+        let mut is_paused = false;
+        let mut pause = FIRST_PAUSE;
         let mut window = Window::default();
+
         loop {
             let to = match route.borrow_and_update().route() {
                 // An entry of a new term can be applied before its leader is reported. A proposal for the old leader
@@ -88,12 +90,14 @@ impl Proposer {
                 to => to,
             };
             window.is_sole_voter = self.log.is_sole_voter();
+
             while let Ok(waiting) = self.queue.try_recv() {
                 queue.push(waiting);
             }
             let now = Instant::now();
             queue.tick(now);
             queue.refuse_outdated(to);
+
             while !is_paused && to != Route::Nowhere && window.wait(now) == Some(Duration::ZERO) {
                 // The followers can commit without this member's disk. Wait for that disk here, or a full queue of the
                 // log would block the consensus thread, and with it the heartbeats.
@@ -106,6 +110,7 @@ impl Proposer {
                     break;
                 }
             }
+
             // New proposals wake this task only if it can send them.
             let wait = window.wait(now);
             let can_receive = !is_paused && wait == Some(Duration::ZERO);
@@ -116,6 +121,7 @@ impl Proposer {
             } else {
                 wait.filter(|_| !can_receive).unwrap_or(TICK)
             };
+
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => return,
@@ -137,11 +143,15 @@ impl Proposer {
                     queue.put_back(lost.map(|(proposal, waiter)| Pending::new(proposal, waiter)).collect());
                 }
                 changed = route.changed() => match changed {
-                    Ok(()) => (is_paused, pause) = (false, FIRST_PAUSE),
+                    Ok(()) => {
+                        is_paused = false;
+                        pause = FIRST_PAUSE;
+                    }
                     Err(_) => return,
                 },
                 () = tokio::time::sleep(timeout), if !(can_receive && queue.is_empty()) => if is_paused {
-                    (is_paused, pause) = (false, PAUSE.min(2 * pause));
+                    is_paused = false;
+                    pause = PAUSE.min(2 * pause);
                 },
             }
         }
@@ -161,6 +171,7 @@ impl Proposer {
             queue.next_entry(self.clock.wall_ms(), self.tables.is_nearly_full())?;
         let is_full = !queue.is_empty() || !queue.forwarded.is_empty();
         let sent = window.send(cost, batch.proposals().len(), is_full);
+
         // Register the waiters first, because the entry may be applied at once. A waiter registered too late would get no
         // response, and its proposal would be repeated in the next term.
         self.waiters.add(&batch, waiters, term);
@@ -170,6 +181,7 @@ impl Proposer {
         } else {
             self.submit(term, batch.clone(), taken).await.right_future()
         };
+
         let waiters = self.waiters.clone();
         let submission = is_refused.map(move |is_refused| {
             let refused = batch.proposals().iter().filter_map(|proposal| {
@@ -212,7 +224,9 @@ impl Proposer {
         // entries to the leader.
         let link = self.links.to(leader, Lane::Append);
         let mut leadership = self.role.view.subscribe();
-        let (batch, waiters) = (batch.clone(), self.waiters.clone());
+        let batch = batch.clone();
+        let waiters = self.waiters.clone();
+
         async move {
             let answer = tokio::select! {
                 answer = link.ask(ask) => answer,
@@ -220,6 +234,7 @@ impl Proposer {
                 // applied.
                 _ = leadership.wait_for(|now| now.term > term) => return false,
             };
+
             if matches!(&answer, Ok(Answer::Forwarded(done)) if done.no_space) {
                 let proposals = batch.proposals().iter();
                 let rejected = proposals.filter(|proposal| command::needs_space(proposal));
@@ -227,6 +242,7 @@ impl Proposer {
                     waiter.send(Err(ApiError::NoSpace.into())).ok();
                 }
             }
+
             match answer {
                 Ok(Answer::Forwarded(done)) => !done.taken,
                 Err(error) if !error.sent => true,
@@ -311,7 +327,8 @@ impl Pending {
     /// Assigns the proposal to the client of `memory`. Applying it will handle `stored_bytes` that it does not contain.
     pub(crate) fn charged(mut self, memory: Charge, stored_bytes: usize) -> Pending {
         let stored = stored_bytes / (ENTRY_STORED_BYTES / ENTRY_BYTES);
-        (self.cost, self.memory) = (self.cost.max(stored), Some(memory));
+        self.cost = self.cost.max(stored);
+        self.memory = Some(memory);
         self
     }
 }
@@ -408,10 +425,12 @@ impl Queue {
         if !self.repeated.is_empty() {
             return self.repeated.pop_front_if(|next| fits(used, next.cost));
         }
+
         let (account, next) = self.own.pop_if(|account, next| {
             let rationed = self.rationed.get(&account.flow().id());
             fits(used, next.cost) && rationed.is_none_or(|cost| *cost < ALLOWANCE)
         })?;
+
         self.own.spend(&account, next.cost as u64);
         account.flow().note_wait(now - next.since);
         if is_buffer_short {
@@ -432,35 +451,47 @@ impl Queue {
         if !is_buffer_short {
             self.rationed.clear();
         }
-        let (mut proposals, mut waiters) = (Vec::new(), Vec::new());
-        let (mut used, now) = (0, Instant::now());
-        while let Some(next) = self.pop(used, is_buffer_short, now) {
+
+        let mut proposals = Vec::new();
+        let mut waiters = Vec::new();
+        let mut own_cost = 0;
+        let now = Instant::now();
+        while let Some(next) = self.pop(own_cost, is_buffer_short, now) {
             if !next.waiter.is_closed() {
-                used += next.cost;
+                own_cost += next.cost;
                 proposals.push(next.proposal);
                 waiters.push(next.waiter);
             }
         }
-        let (mut taken, own, mut used) = (Vec::new(), used, 0);
+
+        let mut taken = Vec::new();
+        let mut forwarded_cost = 0;
         while let Some(next) = self.forwarded.front() {
             let cost = cost(&next.proposals, next.bytes);
-            if !fits(used, cost) {
+            if !fits(forwarded_cost, cost) {
                 break;
             }
             let next = self.forwarded.pop_front().expect("it has a front");
-            used += cost;
+            forwarded_cost += cost;
             proposals.extend(next.proposals);
             taken.push(next.taken);
         }
+
         if proposals.is_empty() {
             return None;
         }
+
         for origin in proposals
             .iter_mut()
             .flat_map(|proposal| &mut proposal.origin)
         {
             origin.wall_time_ms = now_ms;
         }
-        Some((Batch::new(proposals), waiters, taken, own + used))
+        Some((
+            Batch::new(proposals),
+            waiters,
+            taken,
+            own_cost + forwarded_cost,
+        ))
     }
 }

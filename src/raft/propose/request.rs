@@ -38,6 +38,7 @@ impl Requests {
         if matches!(command, Command::LeaseGrant(_)) {
             header.generation = id as u32;
         }
+
         let origin = Origin {
             user: (caller.on_behalf_of).unwrap_or_else(|| header.username.clone()),
             certificate: caller.certificate,

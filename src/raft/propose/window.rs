@@ -69,10 +69,13 @@ impl Window {
 
     /// Counts an entry with this `cost`. `is_full` is true if it has left proposals in the queue.
     pub(super) fn send(&mut self, cost: usize, proposals: usize, is_full: bool) -> Sent {
-        let (at, ahead) = (Instant::now(), self.cost);
+        let at = Instant::now();
+        let ahead = self.cost;
         let is_undelayed = self.entries < self.min_entries() || ahead < ENTRIES * ENTRY_BYTES;
+
         self.next = (!is_full).then(|| at + MAX_WAIT.min(WAIT_PER_PROPOSAL * proposals as u32));
-        (self.entries, self.cost) = (self.entries + 1, ahead + cost);
+        self.entries += 1;
+        self.cost += cost;
         Sent {
             at,
             cost,
@@ -89,10 +92,13 @@ impl Window {
         if sent.is_undelayed {
             base += (took - base) / 8;
         }
+
         let in_flight = self.cost.max(sent.ahead + sent.cost);
         let limit = (2 * in_flight) as f64 * base.div_duration_f64(took);
         self.limit = (limit as usize).min(MAX_BYTES).min(BUDGET.limit() / 64);
         self.base = Some(base);
-        (self.entries, self.cost) = (self.entries - 1, self.cost - sent.cost);
+
+        self.entries -= 1;
+        self.cost -= sent.cost;
     }
 }

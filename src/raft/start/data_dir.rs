@@ -33,17 +33,20 @@ impl DataDir {
         let (member, wal, snap) = member_dirs(path, wal);
         log_contents(path, &names(disk, path)?);
         check_format(disk, &snap)?;
+
         // Create the log's directory first: if that fails, nothing else has been created.
         for dir in [&wal, &member, &snap] {
             disk.create_dir(dir)?;
         }
         let lock = Arc::new(disk.lock(&member)?);
+
         let above = path
             .parent()
             .filter(|parent| !parent.as_os_str().is_empty());
         disk.sync_dir(above.unwrap_or(Path::new(".")))?;
         disk.sync_dir(path)?;
         disk.sync_dir(&member)?;
+
         Ok(DataDir {
             has_log: has_log(disk, &wal)?,
             has_data: has_data(disk, &snap)?,
@@ -124,6 +127,7 @@ fn log_contents(path: &Path, names: &[String]) {
             "server has already been initialized"
         );
     }
+
     let ours = ["member", "fixtures", LOST_AND_FOUND, "imported"];
     for name in names.iter().filter(|name| !ours.contains(&name.as_str())) {
         warn!(
@@ -155,6 +159,7 @@ pub(crate) fn check_order(
             None => Ok(()),
         };
     };
+
     let index = applied.index();
     if replaced && last.is_none_or(|last| last.index() < index) {
         return Ok(());
@@ -167,6 +172,7 @@ pub(crate) fn check_order(
             "the engine has applied entry {index}, but the log {end}"
         ));
     };
+
     let term = match purged {
         Some(purged) if purged.index() > index => {
             return damaged(format!(

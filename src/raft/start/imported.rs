@@ -66,6 +66,7 @@ impl Imported {
             term: position.term,
             data: entry.encode_to_vec().into(),
         };
+
         // Check that the entry can be decoded. An invalid entry must fail the import, not stop the member later.
         entry::decode(&record).map_err(|error| Fault::damaged("etcd's log", error.to_string()))?;
         self.log.append(vec![record], Box::new(|_| {}));

@@ -54,6 +54,7 @@ impl Opened {
         if !dir.has_log && dir.has_data {
             return Err(lost_log(options, &**disk, &dir));
         }
+
         let planned = if dir.has_log {
             None
         } else {
@@ -64,18 +65,22 @@ impl Opened {
             cluster_id: recovered.cluster_id,
             member_id: recovered.member_id,
         };
+
         let plan = plan_for(options, &recovered, identity, planned)?;
         let log = Log::new(wal, &recovered, identity.member_id, options.log_bytes)
             .map_err(|error| Fault::damaged("the log", error.to_string()))?;
         if log.bounds().1.is_some() && !dir.has_data {
             return Err(lost_data(options, &dir));
         }
+
         let was_replaced = successor::recover(&**disk, &dir.snap)?;
         let free_space = Arc::new(FreeSpace::new(disk.clone(), &dir.member, &dir.wal, true));
         // Allocate the reserve of disk space before anything else takes that space.
         free_space.measure(0);
+
         let tables = open_tables(options, environment, &dir, &log)?;
         pair::check(&**disk, &dir)?;
+
         let checkpoint = CheckpointConfig {
             disk: disk.clone(),
             dir: dir.snap.clone(),
@@ -83,13 +88,15 @@ impl Opened {
         };
         let machine = checkpoint.restore(&tables, &options.machine)?;
         let ahead_of_log = align_log(options, &**disk, &dir, &log, &machine, was_replaced)?;
+
         let standing = Standing {
             own: identity,
             cluster: Arc::new(newest_cluster(&log, &machine)?),
             // As in etcd, the flag has no effect on a member without a log.
             is_forcing: options.force_new_cluster && dir.has_log,
         };
-        let (history, now) = (options.history_bytes, environment.clock.uptime());
+        let history = options.history_bytes;
+        let now = environment.clock.uptime();
         let state = State::new(identity.member_id, machine, tables, history, now);
         Ok(Opened {
             identity,
@@ -121,6 +128,7 @@ impl Opened {
         if let Some(plan) = &self.plan {
             return plan.members.clone();
         }
+
         let applied = self.state.cluster().clone();
         let members = applied.members().chain(self.standing.cluster.members());
         let peers = members.map(|member| {
@@ -150,6 +158,7 @@ impl Opened {
         })?;
         peer.joins = false;
         self.plan = None;
+
         info!(
             "cluster-id" = format!("{:x}", self.identity.cluster_id),
             "local-member-id" = format!("{own:x}"),
@@ -162,6 +171,7 @@ impl Opened {
                  misses changes. Restart the clients that watch or cache keys, or add --raise-revision"
             );
         }
+
         self.log.force_membership(own, peer, revision.unwrap_or(0))
     }
 
@@ -207,6 +217,7 @@ fn align_log(
     let place = &options.data_dir;
     let term_at = |at| log.term_at(at);
     data_dir::check_order(place, applied, last, purged, was_replaced, term_at)?;
+
     let ahead_of_log = applied.filter(|applied| log.advance_to(*applied));
     if was_replaced && ahead_of_log.is_none() {
         successor::forget(disk, &dir.snap)?;
@@ -224,7 +235,8 @@ fn open_tables(
     dir: &DataDir,
     log: &Arc<Log>,
 ) -> Result<Arc<Tables>, Fault> {
-    let (log, fatal) = (log.clone(), environment.fatal.clone());
+    let log = log.clone();
+    let fatal = environment.fatal.clone();
     let tables = Tables::open(
         environment.disk.clone(),
         &dir.snap,
@@ -250,6 +262,7 @@ fn open_wal(
         check_entry: entry::check_level,
         ..wal::Options::default()
     };
+
     let fatal = environment.fatal.clone();
     let opened = Wal::open(
         environment.disk.clone(),
@@ -298,7 +311,8 @@ fn plan_for(
     identity: Identity,
     planned: Option<Plan>,
 ) -> Result<Option<Plan>, Fault> {
-    if recovered.last.is_some() || recovered.purged.is_some() || recovered.vote.is_some() {
+    let has_had_entries = recovered.last.is_some() || recovered.purged.is_some();
+    if has_had_entries || recovered.vote.is_some() {
         info!(
             local_member_id = format!("{:x}", identity.member_id),
             cluster_id = format!("{:x}", identity.cluster_id),
@@ -306,6 +320,7 @@ fn plan_for(
         );
         return Ok(None);
     }
+
     let plan = match (planned, options.initial.state) {
         (Some(plan), _) => plan,
         // The member was added to a running cluster and has received nothing yet.

@@ -50,6 +50,7 @@ impl Restore {
         let InitialFlags { name, cluster, .. } = &self.initial;
         let checked = cluster.check_advertised(name, &self.initial.advertise_peer_urls);
         checked.map_err(Fault::Misconfigured)?;
+
         if !is_vacant(&self.data_dir) && !is_new_disk(&self.data_dir) {
             let dir = self.data_dir.display().to_string();
             let text = format!("data-dir {dir:?} not empty or could not be read");
@@ -63,6 +64,7 @@ impl Restore {
             let wal = wal.display().to_string();
             return Err(Fault::WrongFiles(format!("wal-dir {wal:?} exists")));
         }
+
         Ok(Planned {
             restore: self,
             plan,
@@ -117,6 +119,7 @@ impl Planned {
     pub fn run_from(&self, status: &Status, snapshot: &mut Source<'_>) -> Result<(), ReadError> {
         let dirs = [Some(&self.restore.data_dir), self.restore.wal_dir.as_ref()];
         let dirs = dirs.map(|dir| dir.map(|dir| (dir, dir.exists())));
+
         // If the directory cannot be opened, delete nothing: its files may belong to another process.
         let dir = self.open()?;
         let done = self.fill(&dir, status, snapshot);
@@ -138,6 +141,7 @@ impl Planned {
         let (member, wal, snap) = member_dirs(data_dir, wal_dir.as_deref());
         let mut missing = vec![snap, wal, member, data_dir.clone()];
         missing.retain(|dir| !dir.exists());
+
         let opened = DataDir::open(&RealDisk, data_dir, wal_dir.as_deref());
         if let Err(Fault::Io { .. }) = &opened {
             // Remove the directories that this restore has created, because they would block the next attempt. No data
@@ -146,6 +150,7 @@ impl Planned {
                 fs::remove_dir(dir).ok();
             }
         }
+
         let dir = opened?;
         if dir.has_log || dir.has_data {
             Err(Fault::WrongFiles(format!(
@@ -172,6 +177,7 @@ impl Planned {
         // Save a vote for an arbitrary member, so that no election can succeed in this term.
         let first = self.plan.members.keys().next();
         imported::close_log(&log, TERM, first.copied().unwrap_or_default(), start)?;
+
         let tables = Tables::open_offline(&dir.snap)?;
         info!("Trimming membership information from the backend...");
         let found = snapshot(&mut |mut records| {
@@ -181,6 +187,7 @@ impl Planned {
         if found != *status {
             return Err(Fault::damaged("snapshot", "the file changed during the restore").into());
         }
+
         let context = Context {
             index: start.index,
             term: start.term,
@@ -190,6 +197,7 @@ impl Planned {
         let record = entry::membership_record(&membership);
         let skipped = self.restore.skipped;
         let last = founding::found(&tables, status, context, &record, skipped)?;
+
         self.log_result(identity, status.revision);
         Ok(imported::close_tables(dir, &tables, last, start)?)
     }
@@ -217,6 +225,7 @@ impl Planned {
             );
             info!(revision = first, "marking revision compacted");
         }
+
         for id in self.plan.members.keys() {
             info!(
                 "cluster-id" = format!("{:x}", identity.cluster_id),

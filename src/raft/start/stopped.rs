@@ -48,6 +48,7 @@ impl StoppedMember {
         if !data_dir::has_log(&RealDisk, &wal)? {
             return Err(refused("its log is missing; pass the member's --wal-dir"));
         }
+
         let dir = DataDir::open(&RealDisk, path, wal_dir)?;
         pair::check(&RealDisk, &dir)?;
         let options = wal::Options {
@@ -55,6 +56,7 @@ impl StoppedMember {
             ..wal::Options::default()
         };
         let (wal, found) = Wal::open(Arc::new(RealDisk), &dir.wal, options, Box::new(|_| {}))?;
+
         let last = found.last.max(found.purged);
         Ok(StoppedMember {
             identity: Identity {
@@ -74,9 +76,11 @@ impl StoppedMember {
         let was_replaced = successor::recover(&RealDisk, snap)?;
         let tables = Tables::open_offline(snap)?;
         let mut machine = Machine::restore(&tables, &Default::default())?;
+
         let applied = machine.applied().as_ref().map(entry::log_id_from);
         let log_id = |at: Position| entry::log_id(at.term, at.index);
-        let (last, purged) = (Some(log_id(self.last)), self.purged.map(log_id));
+        let last = Some(log_id(self.last));
+        let purged = self.purged.map(log_id);
         let term_at = |index| Ok(self.read(index)?[0].term);
         data_dir::check_order(
             &self.dir.member,
@@ -86,6 +90,7 @@ impl StoppedMember {
             was_replaced,
             term_at,
         )?;
+
         let view = Overlay {
             stored: tables,
             memory: Memory::default(),
@@ -97,6 +102,7 @@ impl StoppedMember {
                 view.memory.commit(&writes);
             }
         }
+
         let bytes = view.stored.live();
         Ok((machine, view, bytes))
     }
@@ -147,6 +153,7 @@ pub fn apply_entry(
         term: record.term,
         ..Context::default()
     };
+
     let Some(batch) = &payload.batch else {
         let membership = payload.membership.as_ref().map(entry::membership_record);
         return Ok(machine.skip(
@@ -156,6 +163,7 @@ pub fn apply_entry(
             payload.revision,
         ));
     };
+
     let values = machine
         .values(batch.proposals())
         .map(|values| values.load(view));
@@ -186,9 +194,9 @@ impl View for Overlay {
     ) -> tables::Result<Vec<Pair>> {
         debug_assert_eq!(table, Table::Revisions);
         let mut pairs = self.stored.scan_page(table, from, to, budget)?;
-        pairs
-            .iter()
-            .for_each(|(key, value)| budget.spend(key, value));
+        for (key, value) in &pairs {
+            budget.spend(key, value);
+        }
         pairs.extend(self.memory.scan_page(table, from, to, budget)?);
         Ok(pairs)
     }

@@ -122,6 +122,7 @@ impl Repair {
                 .waiting_member(initial)
                 .map_or(Files::Data, Files::EmptyLog));
         };
+
         match note.cause() {
             DAMAGED | OUTDATED | REMOVED => {}
             DIVERGED => return Ok(Files::Diverged),
@@ -132,10 +133,12 @@ impl Repair {
                 )));
             }
         }
+
         warn!(
             error = note.reason,
             "the data of this member must not be used; asking the other members to replace it"
         );
+
         let is_recent = |last: i64| last.abs_diff(now) < REPAIR_INTERVAL_MS;
         Ok(match note.cause() {
             REMOVED => Files::Replaced,
@@ -155,10 +158,12 @@ impl Repair {
         if note.cause() == DIVERGED {
             return Ok(reason.map(|advice| format!("{}. {advice}", note.reason)));
         }
+
         // Let the next start read damaged data again: it may be the last copy. A start cannot detect outdated data.
         if note.cause() == DAMAGED && !self.has_begun(&note) {
             self.clear()?;
         }
+
         let cause = match note.cause() {
             REMOVED => Some(LocalCause::Removed),
             DAMAGED => reason.cause.or(Some(LocalCause::Damaged)),
@@ -232,7 +237,8 @@ impl Repair {
         let text = disk::read_text(&*self.disk, &self.member.join(NOTE))?;
         Ok(text.map(|text| {
             let (name, reason) = text.split_once('\n').unwrap_or_default();
-            let (name, reason) = (format!("{SAVED_PREFIX}{name}"), reason.into());
+            let name = format!("{SAVED_PREFIX}{name}");
+            let reason = reason.into();
             Note { name, reason }
         }))
     }
@@ -271,6 +277,7 @@ impl Repair {
             let saved = dir.join(&note.name);
             disk.create_dir(&saved)?;
             info!(path = %saved.display(), "moving old files to another directory; you can delete them");
+
             for path in disk.list(dir)? {
                 let name = path.file_name().unwrap_or_default();
                 // The log's directory may also contain files of other programs.
@@ -279,9 +286,11 @@ impl Repair {
                     disk.rename(&path, &saved.join(name))?;
                 }
             }
+
             disk.sync_dir(&saved)?;
             disk.sync_dir(dir)?;
         }
+
         self.clear()
     }
 }
@@ -289,12 +298,14 @@ impl Repair {
 /// Checks whether this process is reachable at the peer address of the `known` member. Returns false only if a
 /// different member responds there.
 async fn address_is_ours(node: &Node, known: &KnownMember) -> bool {
-    let (own, id) = (node.identity().member_id, known.own.member_id);
+    let own = node.identity().member_id;
+    let id = known.own.member_id;
     for (member, urls) in &known.members {
         if *member == id {
             node.links().learn(id, urls);
         }
     }
+
     let there = node.links().member_at_address(id, own).await;
     !there.is_ok_and(|there| there != own)
 }
