@@ -120,6 +120,7 @@ fn next_view(node: &Node, before: Leadership, report: &RaftMetrics<Types>) -> Le
         view.lost = Some(now);
     }
     view.is_established &= view.live_term() == before.live_term();
+    debug_assert!(!view.is_established || view.live_term().is_some());
     view
 }
 

@@ -249,6 +249,7 @@ impl PendingRequests {
     fn remove(&mut self, number: u64) -> Option<Waiter> {
         let (bytes, _, waiter) = self.requests.remove(&number)?;
         self.bytes -= bytes;
+        debug_assert!(!self.requests.is_empty() || self.bytes == 0);
         Some(waiter)
     }
 }

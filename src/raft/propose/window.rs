@@ -100,5 +100,6 @@ impl Window {
 
         self.entries -= 1;
         self.cost -= sent.cost;
+        debug_assert!(self.entries > 0 || self.cost == 0);
     }
 }
