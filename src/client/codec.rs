@@ -95,7 +95,8 @@ impl Decoder for BytesCodec {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        let (length, limit) = (buffer.remaining(), self.max_receive);
+        let length = buffer.remaining();
+        let limit = self.max_receive;
         if length > limit {
             return Err(Detailed::ReceivedTooLarge { length, limit }.into());
         }

@@ -163,6 +163,7 @@ impl<C: Calls> QueueEntry<C> {
             failure: vec![Request::RequestRange(get).into(), first()],
         };
         let response = calls.txn(request).await?;
+
         let mut found = response.responses.into_iter().map(|op| match op.response {
             Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
             _ => None,
@@ -172,6 +173,7 @@ impl<C: Calls> QueueEntry<C> {
             own: found.next().flatten(),
             first: found.next().flatten(),
         };
+
         let now = state.header.unwrap_or_default().revision;
         let turn = QueueEntry {
             calls,
@@ -216,6 +218,7 @@ impl<C: Calls> QueueEntry<C> {
         if self.revision <= 1 {
             return Ok(());
         }
+
         loop {
             let older = RangeRequest {
                 max_create_revision: self.revision - 1,
@@ -226,6 +229,7 @@ impl<C: Calls> QueueEntry<C> {
                 ..Keys::prefix(&self.prefix).at(0)
             };
             let response = self.calls.range(older).await?;
+
             let seen = response.header.unwrap_or_default().revision;
             match response.kvs.into_iter().next() {
                 Some(kv) => self.wait_for_deletion(kv, seen + 1).await?,
@@ -279,11 +283,13 @@ impl<C: Calls> Observer<C> {
                 return self.first().await;
             };
             let response = events.next().await?;
+
             // The leader's key was deleted. Even if it was recreated since, it is now at the end of the queue.
             if is_end(&response) {
                 self.leader = None;
                 continue;
             }
+
             // If the leader has changed its value several times, report only the newest value.
             if let Some(event) = response.events.into_iter().next_back() {
                 return Ok(RangeResponse {
@@ -301,6 +307,7 @@ impl<C: Calls> Observer<C> {
             let response = self.calls.range(oldest(&self.prefix)).await?;
             let header = response.header;
             let revision = header.unwrap_or_default().revision;
+
             if let Some(kv) = response.kvs.into_iter().next() {
                 let request = Keys::one(&kv.key).watch_from(revision + 1);
                 self.leader = Some(self.calls.watch(request).await?);
@@ -310,6 +317,7 @@ impl<C: Calls> Observer<C> {
                     ..Default::default()
                 });
             }
+
             let request = Keys::prefix(&self.prefix).watch_from(revision + 1);
             let mut events = self.calls.watch(request).await?;
             events.next().await?;

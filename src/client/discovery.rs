@@ -8,7 +8,8 @@ pub async fn discover(
     plain: bool,
 ) -> Result<(Vec<String>, Vec<String>), String> {
     let suffix = if name.is_empty() { "" } else { "-" };
-    let (mut found, mut failed) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut failed = Vec::new();
     for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
         let service = format!("_{service}{suffix}{name}._tcp.{domain}");
         match kv_net::lookup_srv(&service).await {
@@ -19,6 +20,7 @@ pub async fn discover(
             Err(error) => failed.push(format!("lookup {service}: {error}")),
         }
     }
+
     if found.is_empty() {
         return Err(format!("dns lookup errors: {}", failed.join(" and ")));
     }

@@ -117,9 +117,11 @@ impl Endpoint {
         let stream = self.dialer.connect(&self.target, true).await;
         let stream = stream.map_err(|error| self.unreached(&error))?;
         let peer = self.peer(&stream);
+
         let stream = BufReader::with_capacity(READ_BYTES, stream);
         let (stream, greeting) = Outgoing::new(stream);
         let tls_failure = stream.tls_failure.clone();
+
         let (send, driver) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .initial_stream_window_size(stream_window_bytes)
@@ -139,6 +141,7 @@ impl Endpoint {
             peer: peer.into(),
             ranking: Arc::default(),
         };
+
         let mut ended = Box::pin(async move {
             let reason = match driver.await {
                 Ok(()) => io::Error::other("connection closed"),
@@ -149,6 +152,7 @@ impl Endpoint {
                 ..Problem::new("", reason.kind(), reason)
             }
         });
+
         tokio::select! {
             biased;
             problem = &mut ended => Err(Problem {

@@ -52,6 +52,7 @@ impl Cause {
             ("no space left on device", Cause::Local(DiskFull)),
             ("permission denied", Cause::Local(NoAccess)),
         ];
+
         let mut parts = general.into_iter().chain(api).chain(files);
         let tls = tls::Cause::from_remote(text).map(Cause::Tls);
         tls.or_else(|| Some(parts.find(|(part, _)| text.contains(part))?.1))

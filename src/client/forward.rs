@@ -33,15 +33,17 @@ impl Client {
         let is_read = route.is_none_or(|route| route.method.repeats() == RetryPolicy::Read);
         // A request counts as sent once its body is polled. An empty body is never polled, so a write without a body
         // counts as sent from the start.
-        let is_short = !is_read && http_body::Body::is_end_stream(&body);
+        let is_empty_write = !is_read && http_body::Body::is_end_stream(&body);
         let body = SharedBody {
             body: Arc::new(Mutex::new(body)),
-            is_started: Arc::new(AtomicBool::new(is_short)),
+            is_started: Arc::new(AtomicBool::new(is_empty_write)),
         };
+
         let path = head.uri.path_and_query().cloned();
         let mut headers = head.headers;
         headers.remove(header::CONTENT_LENGTH);
         headers.remove(header::TRANSFER_ENCODING);
+
         let mut failed = io::Error::other("the cluster has no members");
         for (endpoint, ranking) in self.channel.by_rank() {
             let mut request = Request::new(SharedBody {
@@ -52,6 +54,7 @@ impl Client {
             // Send only the path. The endpoint sets the Host header.
             *request.uri_mut() = path.clone().map_or_else(Uri::default, Uri::from);
             *request.headers_mut() = headers.clone();
+
             let is_started = body.is_started.clone();
             let left = self.channel.failover(&ranking, true);
             let failover = async move {
@@ -64,6 +67,7 @@ impl Client {
                 }
             };
             let mut failover = failover.fuse().boxed();
+
             let answered = tokio::select! {
                 biased;
                 answer = endpoint.forward(request) => answer,

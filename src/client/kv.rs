@@ -29,6 +29,7 @@ impl Kv {
         let mut pieces: Responses<RangeStreamResponse> = (self.0.channel)
             .server_stream(Method::RangeStream, request, self.0.call_options())
             .await?;
+
         let mut whole = RangeResponse::default();
         while let Some(piece) = pieces.next().await? {
             let piece = piece.range_response.unwrap_or_default();
@@ -37,6 +38,7 @@ impl Kv {
             whole.more |= piece.more;
             whole.count = whole.count.max(piece.count);
         }
+
         namespace.strip_all(&mut whole.kvs);
         Ok(whole)
     }

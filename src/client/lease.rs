@@ -74,6 +74,7 @@ impl Lease {
                 }
             }
         };
+
         match self.0.timeout {
             Some(timeout) => tokio::time::timeout(timeout, attempts)
                 .await
@@ -87,7 +88,8 @@ impl Lease {
         &self,
         requests: impl Stream<Item = LeaseKeepAliveRequest> + Send + 'static,
     ) -> BoxStream<'static, Result<LeaseKeepAliveResponse>> {
-        let (channel, options) = (self.0.channel.clone(), self.0.stream_options());
+        let channel = self.0.channel.clone();
+        let options = self.0.stream_options();
         // Return without waiting for the stream to open: the server may respond only after the first request.
         let opening = async move {
             channel
@@ -152,6 +154,7 @@ impl Renewer {
             let Err(error) = self.renew_while_open().await else {
                 return;
             };
+
             let mut options = self.client.stream_options();
             options.deadline = Some(self.expires);
             let channel = &self.client.channel;
@@ -167,22 +170,27 @@ impl Renewer {
         // Sending does not block: the previous renewal has been answered, so the request queue is empty.
         let (requests, queue) = mpsc::channel(QUEUED_RENEWALS);
         requests.send(request).await.map_err(|_| closed())?;
-        let (queue, options) = (ReceiverStream::new(queue), self.client.stream_options());
+
+        let queue = ReceiverStream::new(queue);
+        let options = self.client.stream_options();
         let opening = self
             .client
             .channel
             .stream(Method::LeaseKeepAlive, queue, options);
         let mut answers = self.before_expiry(opening).await?;
+
         loop {
             let answer = self.before_expiry(answers.next()).await?;
             let answer: LeaseKeepAliveResponse = answer.ok_or_else(closed)?;
             if answer.ttl <= 0 {
                 return Ok(());
             }
+
             let ttl = Duration::from_secs(answer.ttl as u64);
             self.expires = Instant::now() + ttl;
             // Drop the response if the caller does not read, so that the renewals continue.
             let _ = self.answers.try_send(answer);
+
             tokio::time::sleep(ttl / 3).await;
             requests.send(request).await.map_err(|_| closed())?;
         }

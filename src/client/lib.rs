@@ -173,6 +173,7 @@ impl Client {
             ..CallOptions::default()
         };
         channel.login(options).await?;
+
         Ok(Client {
             channel: channel.share(),
             dial_timeout: config.dial_timeout,

@@ -78,6 +78,7 @@ impl Metrics {
             };
             Some((bound, sample.value))
         });
+
         let mut sums: Vec<(f64, f64)> = Vec::new();
         for (bound, count) in buckets {
             match sums.iter_mut().find(|(known, _)| *known == bound) {
@@ -113,6 +114,7 @@ impl Metrics {
                 (bound, count - old.map_or(0.0, |(_, count)| *count))
             })
             .collect();
+
         let all = buckets.last()?.1;
         if all < enough {
             return None;

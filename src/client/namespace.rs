@@ -26,9 +26,11 @@ impl Namespace {
 
     /// Adds the prefix to a range. A range without an upper bound then ends at the end of the prefix.
     pub(super) fn prefix_range(&self, key: &mut Vec<u8>, end: &mut Vec<u8>) {
-        if self.0.is_empty() || (key.is_empty() && end.is_empty()) {
+        let has_no_key = key.is_empty() && end.is_empty();
+        if self.0.is_empty() || has_no_key {
             return;
         }
+
         key.splice(0..0, self.0.iter().copied());
         match end.as_slice() {
             [] => {}
@@ -64,9 +66,11 @@ impl Namespace {
         if self.0.is_empty() {
             return;
         }
+
         for compare in &mut request.compare {
             self.prefix_range(&mut compare.key, &mut compare.range_end);
         }
+
         let ops = request.success.iter_mut().chain(&mut request.failure);
         for op in ops.filter_map(|op| op.request.as_mut()) {
             match op {

@@ -154,6 +154,7 @@ async fn keep_connected(
                 slot.state.lock().record_connection(connection);
                 was_connected = true;
                 changed.send_replace(());
+
                 let since = Instant::now();
                 let reason = ended.await;
                 slot.state.lock().connection = None;
@@ -175,6 +176,7 @@ async fn keep_connected(
                 Problem::new(DIALING, io::ErrorKind::TimedOut, cause)
             }
         };
+
         debug!(
             endpoint = endpoint.text,
             problem = problem.cause,
@@ -183,6 +185,7 @@ async fn keep_connected(
         // A server that was connected before is expected to return, so its errors do not count as a refusal.
         let kind = (!was_connected).then_some(problem.kind);
         slot.state.lock().record_failure(problem, kind);
+
         if failures > 0 {
             tokio::time::sleep(backoff(failures)).await;
         }

@@ -91,6 +91,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Outgoing<IO> {
             self.is_due = true;
             cx.waker().wake_by_ref();
         }
+
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.io).poll_read(cx, buffer);
         if let Poll::Ready(Err(error)) = &read
@@ -98,6 +99,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Outgoing<IO> {
         {
             self.tls_failure.get_or_init(|| cause);
         }
+
         if buffer.filled().len() > before
             && let Some(greeted) = self.greeted.take()
         {

@@ -141,6 +141,7 @@ pub(super) fn compare(found: &[Probe]) -> Vec<Ranks> {
         .unwrap_or(0);
     // A partitioned leader may not know yet that it was deposed, so the highest term wins.
     let term = healthiest().filter_map(|probe| probe.leader_term).max();
+
     let ranks = |probe: &Probe| {
         let is_far = probe.latency_micros > 2 * nearest + LATENCY_MARGIN_MICROS;
         let is_leader =

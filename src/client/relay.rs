@@ -39,10 +39,12 @@ impl Client {
         if let Some(token) = headers.get("token") {
             self.channel.probe_token.remember(token);
         }
+
         let is_read = method.repeats() == RetryPolicy::Read;
         let preference = Preference::of(method.repeats());
         let mut attempt = 0;
         let until = Instant::now() + RELAY_TIMEOUT;
+
         loop {
             let mut connection = self.reach(preference).await?;
             let request = request(&connection, method, headers.clone(), frame.clone())?;
@@ -52,6 +54,7 @@ impl Client {
                 answer = connection.call(request) => answer,
                 status = failover => Err(status),
             };
+
             let status = match answered {
                 Ok(answer) => match self.retry_reason(&answer, is_read) {
                     Some(RetryReason::NotExecuted) if attempt < self.channel.size() => {
@@ -65,12 +68,14 @@ impl Client {
                 },
                 Err(status) => status,
             };
+
             attempt += 1;
             let unsent = Unlisted::from_status(&status) == Some(Unlisted::NotSent);
             let may_repeat = unsent || (status.code() == Code::Unavailable && is_read);
             if !may_repeat || Instant::now() >= until {
                 return Err(status);
             }
+
             if attempt.is_multiple_of(self.channel.size()) {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
@@ -97,6 +102,7 @@ impl Client {
         if self.channel.size() == 1 {
             return None;
         }
+
         match ApiError::from_status(&status) {
             Some(ApiError::NotSupportedForLearner | ApiError::NoLeader) => {
                 Some(RetryReason::NotExecuted)
@@ -127,6 +133,7 @@ fn request(
     uri.path_and_query = Some(PathAndQuery::from_static(method.path()));
     headers.remove(header::CONTENT_LENGTH);
     headers.remove(header::HOST);
+
     let mut request = Request::new(Body::new(Full::new(frame)));
     *request.method_mut() = http::Method::POST;
     *request.uri_mut() = Uri::from_parts(uri).map_err(|error| Detailed::Bug {

@@ -18,7 +18,9 @@ impl Config {
     pub fn only(&self, endpoint: &str) -> Config {
         let mut config = self.with_endpoint(endpoint);
         if self.distrust(endpoint).is_some() {
-            (config.user, config.password, config.token) = (None, None, None);
+            config.user = None;
+            config.password = None;
+            config.token = None;
         }
         config
     }
@@ -32,6 +34,7 @@ impl Config {
         let may_be_local =
             is_local(&address) || address.host().to_lowercase().contains("localhost");
         let mut named = self.endpoints.iter().chain(&self.trusted_urls);
+
         if !self.has_credentials() {
             None
         } else if self.uses_tls() && !single.uses_tls() {
@@ -96,6 +99,7 @@ impl Config {
         let is_named = self.endpoints.iter().any(|named| named == endpoint);
         let alias = self.endpoints.iter().find(is_alias);
         let alias = alias.filter(|_| !is_named && self.has_credentials());
+
         Config {
             endpoints: vec![alias.map_or(endpoint, String::as_str).to_string()],
             tls: self.tls || self.uses_tls(),

@@ -50,7 +50,8 @@ pub(crate) struct Route {
 
 impl From<Method> for Route {
     fn from(method: Method) -> Route {
-        let (path, repeats) = (method.path(), method.repeats());
+        let path = method.path();
+        let repeats = method.repeats();
         Route { path, repeats }
     }
 }
@@ -107,6 +108,7 @@ impl Channel {
                 }
             };
             let answer = until(deadline, attempts).await;
+
             if matches!(answer, Err(Error::DeadlineExceeded))
                 && let Some(problem) = self.problem()
             {
@@ -132,16 +134,19 @@ impl Channel {
                 Ok(response) => return Ok(response),
                 Err(status) => Error::from(status),
             };
+
             self.report(method.path, peer.as_deref(), attempt, &error);
             attempt += 1;
             if attempt >= MAX_ATTEMPTS {
                 return Err(error);
             }
+
             if self.stale_token(&error) {
                 self.login(options.clone()).await?;
             } else if !self.may_repeat(method.is_repeatable(), &error) {
                 return Err(error);
             }
+
             if attempt.is_multiple_of(quorum) {
                 tokio::time::sleep(RETRY_PAUSE.mul_f64(0.9 + 0.2 * fastrand::f64())).await;
             }
@@ -157,8 +162,10 @@ impl Channel {
         peer: &mut Option<Arc<str>>,
     ) -> Result<Bytes, Status> {
         self.check_size(&message)?;
+
         let connection = self.pick(method.preference()).await;
         *peer = Some(connection.peer.clone());
+
         let failover = self.failover(&connection.ranking, method.is_repeatable());
         tokio::select! {
             biased;
@@ -225,16 +232,19 @@ impl Channel {
                 // Log in again, so that the long-lived stream starts with a fresh token.
                 self.login(options.clone()).await?;
             }
+
             let connection = tokio::select! {
                 connection = self.pick(method.preference()) => connection,
                 error = self.refused(self.refused_limit) => return Err(error),
             };
             let failover = self.failover(&connection.ranking, true);
+
             let origin = connection.origin();
             let mut grpc =
                 Grpc::with_origin(connection, origin).max_decoding_message_size(usize::MAX);
             let request = self.request(requests, &options)?;
             let path = PathAndQuery::from_static(method.path);
+
             let mut failover = failover.fuse().boxed();
             let response = tokio::select! {
                 biased;
@@ -273,10 +283,12 @@ impl Channel {
                 MetadataValue::from_static(format),
             );
         }
+
         let token = options.token.clone().or_else(|| self.token.read().clone());
         if let Some(token) = token {
             metadata.insert("token", token);
         }
+
         if let Some(meter) = &options.meter {
             request.extensions_mut().insert(meter.clone());
         }
@@ -287,7 +299,8 @@ impl Channel {
     }
 
     fn check_size(&self, message: &Bytes) -> Result<(), Status> {
-        let (length, limit) = (message.len(), self.max_send);
+        let length = message.len();
+        let limit = self.max_send;
         if length > limit {
             return Err(Detailed::TooLargeToSend { length, limit }.into());
         }
@@ -344,7 +357,8 @@ impl Channel {
         }
         let (_, address) = Address::read(&self.config.endpoints[0]);
         let target = format!("etcd-endpoints://{:p}/{}", self, address.authority());
-        let (peer, error) = (peer.unwrap_or("<nil>"), error.status_text());
+        let peer = peer.unwrap_or("<nil>");
+        let error = error.status_text();
         warn!(
             target: "etcd-client",
             target,

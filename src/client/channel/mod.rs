@@ -70,13 +70,16 @@ impl Channel {
                 "gRPC message recv limit ({max_receive} bytes) must be greater than send limit ({max_send} bytes)"
             )));
         }
+
         let token = config.token.as_deref().map(header).transpose()?;
         let changed = Arc::new(watch::Sender::new(()));
+
         // Shuffle to spread the load: the first endpoint gets the first call, and many clients send only one.
         fastrand::shuffle(&mut endpoints);
         let nodes = endpoints
             .iter()
             .map(|text| Node::start(config.endpoint(text), config, &changed));
+
         Ok(Channel {
             nodes: ArcSwap::from_pointee(nodes.collect()),
             config: config.clone(),
@@ -138,10 +141,12 @@ impl Channel {
             )
         });
         let nodes: Vec<Arc<Node>> = nodes.collect();
+
         let stays = |node: &Arc<Node>| nodes.iter().any(|other| Arc::ptr_eq(other, node));
         if nodes.len() == old.len() && old.iter().all(stays) {
             return;
         }
+
         info!(?endpoints, "set etcd endpoints by autoSync");
         let gone = old.iter().filter(|node| !stays(node));
         let gone: Vec<&Arc<Node>> = gone.collect();
@@ -183,6 +188,7 @@ impl Channel {
         while !self.nodes.load().iter().all(|node| node.is_refusing(limit)) {
             tokio::time::sleep(REFUSAL_CHECK_INTERVAL).await;
         }
+
         let mut nodes = Vec::clone(&self.nodes.load());
         nodes.sort_by(|a, b| a.endpoint.text.cmp(&b.endpoint.text));
         // Group the endpoints by reason, because all endpoints usually report the same reason.
@@ -192,6 +198,7 @@ impl Channel {
             let names = rejected.entry(cause.unwrap_or_default()).or_default();
             names.push(&node.endpoint.text);
         }
+
         if rejected.is_empty() {
             let names: Vec<&str> = nodes.iter().map(|node| &node.endpoint.text[..]).collect();
             return Error::Refused {
@@ -199,6 +206,7 @@ impl Channel {
                 rejection: None,
             };
         }
+
         let texts = rejected
             .iter()
             .map(|(problem, names)| format!("cannot connect to {}: {problem}", names.join(", ")));

@@ -39,6 +39,7 @@ pub(super) async fn run(channel: Weak<Channel>) {
                 PROBE_INTERVAL
             }
         };
+
         drop(open);
         let _ = tokio::time::timeout(pause, changed.changed()).await;
     }
@@ -52,6 +53,7 @@ async fn probe_all(channel: &Channel) {
             None => unreachable_probe(),
         }
     });
+
     let all_ranks = compare(&join_all(found).await);
     for ((ranking, _), ranks) in servers.iter().zip(&all_ranks) {
         ranking.set_ranks(ranks);
@@ -75,11 +77,13 @@ async fn probe(channel: &Channel, ranking: &Ranking, connection: Connection) -> 
     };
     let request = StatusRequest {};
     let answer = channel.send_once(connection, Method::Status, &request, &options);
+
     let (health, leader_term) = match tokio::time::timeout(PROBE_TIMEOUT, answer).await {
         Ok(Ok(status)) => read(&status),
         Ok(Err(status)) if is_refusal(&status) => (Health::Healthy, None),
         Ok(Err(_)) | Err(_) => return unreachable_probe(),
     };
+
     Probe {
         health,
         leader_term,
@@ -94,8 +98,8 @@ fn read(status: &StatusResponse) -> (Health, Option<u64>) {
         _ if status.leader == 0 => Health::Leaderless,
         _ => Health::Healthy,
     };
-    let leader_term = status.leader != 0 && status.leader == header.member_id;
-    (health, leader_term.then_some(header.raft_term))
+    let is_leader = status.leader != 0 && status.leader == header.member_id;
+    (health, is_leader.then_some(header.raft_term))
 }
 
 /// Returns true if the server is up but rejected the probe, for example because it needs authentication.

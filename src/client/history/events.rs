@@ -55,12 +55,14 @@ impl Events {
             Err(error) if error.is(ApiError::PermissionDenied) => true,
             Err(error) => return Err(error.into()),
         };
+
         let watched = if trusts_progress || until.is_none() {
             keys.clone()
         } else {
             Keys::all()
         };
         let omits_puts = wanted == Wanted::Deletions && has_origins(client).await?;
+
         let watch = client.watch();
         let watcher = watch.start(WatchCreateRequest {
             prev_kv: wanted == Wanted::ChangesWithPrevious,
@@ -68,6 +70,7 @@ impl Events {
             fragment: true,
             ..watched.watch_from(after.saturating_add(1))
         })?;
+
         Ok(Events {
             watch,
             watcher,
@@ -88,6 +91,7 @@ impl Events {
         if self.reached >= until {
             return Ok(None);
         }
+
         let mut response = self.response().await?;
         if response.compact_revision != 0 {
             let oldest = response.compact_revision;
@@ -101,12 +105,14 @@ impl Events {
             }
             return Err(Error::Watch(reason, refusal));
         }
+
         let reached = match response.events.last().and_then(|event| event.kv.as_ref()) {
             Some(kv) => kv.mod_revision,
             None if self.trusts_progress => response.header.unwrap_or_default().revision,
             None => 0,
         };
         self.reached = self.reached.max(reached.min(until));
+
         response.events.retain(|event| {
             let kv = event.kv.as_ref();
             kv.is_some_and(|kv| kv.mod_revision <= until && self.range.contains(&kv.key))
@@ -127,10 +133,9 @@ impl Events {
                 Err(_) => {}
             }
         };
-        Ok(
-            response
-                .ok_or_else(|| Error::Watch("the server stopped sending it".into(), None))??,
-        )
+
+        let stopped = || Error::Watch("the server stopped sending it".into(), None);
+        Ok(response.ok_or_else(stopped)??)
     }
 }
 

@@ -124,12 +124,14 @@ impl Filter {
             if self.action.is_some_and(|wanted| wanted != action) {
                 continue;
             }
+
             let same = revisions.pop_if(|last| last.revision == kv.mod_revision);
             let mut group = same.unwrap_or_else(|| Revision {
                 revision: kv.mod_revision,
                 common_prefix: kv.key.to_vec(),
                 ..Revision::default()
             });
+
             let pairs = group.common_prefix.iter().zip(&kv.key);
             let common = pairs.take_while(|(a, b)| a == b).count();
             group.common_prefix.truncate(common);
@@ -137,11 +139,13 @@ impl Filter {
             group.created += usize::from(action == Action::Create);
             group.deleted += usize::from(!is_put);
             if group.changes.len() < self.max_changes.max(1) {
-                let (key, size) = (kv.key.to_vec(), kv.value.len());
+                let key = kv.key.to_vec();
+                let size = kv.value.len();
                 group.changes.push(KeyChange { key, action, size });
             }
             revisions.push(group);
         }
+
         revisions.retain(|revision| revision.count >= self.min_changes);
         revisions
     }
@@ -160,12 +164,14 @@ impl Filter {
         for (revision, origin) in revisions.iter_mut().zip(found) {
             revision.origin = origin;
         }
+
         if let Some(name) = &self.author {
             let is_author = |origin: &Origin| {
                 [&origin.user, &origin.certificate, &origin.address].contains(&name)
             };
             revisions.retain(|revision| revision.origin.as_ref().is_some_and(is_author));
         }
+
         if self.action == Some(Action::Delete) {
             let is_expiry = |origin: &Origin| origin.kind() == Kind::LeaseExpiry;
             revisions.retain(|revision| !revision.origin.as_ref().is_some_and(is_expiry));
@@ -217,34 +223,43 @@ pub async fn log(
     mut until: i64,
     limit: usize,
 ) -> Result<(Vec<Revision>, i64)> {
-    let (mut found, mut size) = (Vec::new(), FIRST_WINDOW_REVISIONS);
-    let (mut bytes, mut is_full) = (0, false);
+    let mut found = Vec::new();
+    let mut size = FIRST_WINDOW_REVISIONS;
+    let mut bytes = 0;
+    let mut is_full = false;
     while !is_full && until > after {
         let start = after.max(until.saturating_sub(size));
         let mut events =
             Events::open(client, &filter.keys, (start, Some(until)), filter.wanted()).await?;
+
         let mut window = VecDeque::new();
         while let Some(events) = events.next().await? {
             let mut revisions = filter.group(events);
             if filter.needs_origins() {
                 filter.attribute(client, &mut revisions).await?;
             }
+
             bytes += revisions.iter().map(Revision::bytes).sum::<usize>();
             window.extend(revisions);
             while let count = found.len() + window.len()
                 && (count > limit || count > 1 && bytes > filter.max_bytes)
                 && let Some(oldest) = window.pop_front()
             {
-                (bytes, is_full) = (bytes - oldest.bytes(), true);
+                bytes -= oldest.bytes();
+                is_full = true;
             }
         }
+
         found.extend(window.into_iter().rev());
         is_full |= found.len() >= limit;
-        (until, size) = (start, size.saturating_mul(WINDOW_GROWTH));
+        until = start;
+        size = size.saturating_mul(WINDOW_GROWTH);
     }
+
     if !filter.needs_origins() {
         filter.attribute(client, &mut found).await?;
     }
+
     let last = found.last().filter(|_| is_full);
     let next = last.map_or(after, |last| last.revision - 1);
     Ok((found, next))
@@ -273,7 +288,9 @@ pub async fn versions(client: &Client, key: &[u8], until: i64, limit: usize) -> 
     let bounds = bounds(client, &filter.keys).await?;
     let mut at = if until == 0 { bounds.newest } else { until };
     bounds.check(at.max(bounds.oldest))?;
-    let (mut versions, mut bytes) = (Vec::new(), 0);
+
+    let mut versions = Vec::new();
+    let mut bytes = 0;
     while at >= bounds.oldest && versions.len() < limit && bytes < MAX_PAGE_BYTES {
         let kv = read(client, key, at).await?;
         let revision = match &kv {
@@ -287,6 +304,7 @@ pub async fn versions(client: &Client, key: &[u8], until: i64, limit: usize) -> 
                 Err(_) => break,
             },
         };
+
         at = revision - 1;
         if revision > 0 {
             bytes += kv.as_ref().map_or(0, |kv| kv.value.len());
@@ -297,10 +315,12 @@ pub async fn versions(client: &Client, key: &[u8], until: i64, limit: usize) -> 
             });
         }
     }
+
     let changes = Vec::from_iter(versions.iter().map(|version| (key, version.revision)));
     for (version, origin) in versions.iter_mut().zip(origins(client, &changes).await?) {
         version.origin = origin;
     }
+
     Ok(Versions {
         versions,
         more: at >= bounds.oldest,

@@ -39,6 +39,7 @@ impl Point {
             let point = (revision > 0).then_some(Point::Revision(revision));
             return point.ok_or_else(|| "the first revision is 1".into());
         }
+
         // A local time that occurs twice, at the end of summer time, needs an offset.
         let local = |time| {
             now.time_zone()
@@ -50,6 +51,7 @@ impl Point {
             text.chars()
                 .all(|character| character.is_ascii_digit() || marks.contains(character))
         };
+
         // Choose the parser by the characters in the text. The parsers of local times would silently ignore a UTC
         // offset or a time zone, and the parser of durations would accept the time of day `14:05:30`.
         let time = if let Ok(time) = text.parse::<Timestamp>() {
@@ -65,6 +67,7 @@ impl Point {
             age.and_then(|age| now.checked_sub(age.abs()).ok())
                 .map(|time| time.timestamp())
         };
+
         match time {
             Some(time) if time > now.timestamp() => Err("this time is in the future".into()),
             Some(time) => Ok(Point::Time(time)),
@@ -112,7 +115,8 @@ pub async fn has_origins(client: &Client) -> Result<bool> {
 pub async fn origins(client: &Client, changes: &[(&[u8], i64)]) -> Result<Vec<Option<Origin>>> {
     let mut found = Vec::with_capacity(changes.len());
     while found.len() < changes.len() {
-        let (mut request, mut bytes) = (OriginsRequest::default(), 0);
+        let mut request = OriginsRequest::default();
+        let mut bytes = 0;
         for &(key, revision) in changes[found.len()..].iter().take(MAX_ORIGINS) {
             bytes += key.len();
             if bytes > MAX_KEY_BYTES && !request.changes.is_empty() {
@@ -121,6 +125,7 @@ pub async fn origins(client: &Client, changes: &[(&[u8], i64)]) -> Result<Vec<Op
             let key = key.to_vec();
             request.changes.push(Change { key, revision });
         }
+
         let end = found.len() + request.changes.len();
         let known = |origin: Origin| (origin != Origin::default()).then_some(origin);
         match client.origins(request).await {
@@ -130,6 +135,7 @@ pub async fn origins(client: &Client, changes: &[(&[u8], i64)]) -> Result<Vec<Op
         }
         found.resize(end, None);
     }
+
     found.resize(changes.len(), None);
     Ok(found)
 }

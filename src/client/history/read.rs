@@ -45,6 +45,7 @@ pub async fn bounds(client: &Client, keys: &Keys) -> Result<Bounds> {
     let probe = |revision| Keys::one(&keys.key).count_at(revision);
     let header = client.kv().range(probe(0)).await?.header;
     let newest = header.unwrap_or_default().revision;
+
     let (mut oldest, mut readable) = (1, newest);
     while oldest < readable {
         let revision = oldest + (readable - oldest) / 2;
@@ -91,7 +92,8 @@ impl Pages {
     /// Omits the values, and reads at most `max_keys` keys per page.
     pub fn keys_only(mut self, max_keys: usize) -> Pages {
         self.max_keys = max_keys.min(MAX_PAGE_KEYS);
-        (self.request.keys_only, self.request.limit) = (true, self.max_keys as i64);
+        self.request.keys_only = true;
+        self.request.limit = self.max_keys as i64;
         self
     }
 
@@ -115,6 +117,7 @@ impl Pages {
                 page => break page?,
             }
         };
+
         if request.revision == 0 {
             request.revision = page.header.unwrap_or_default().revision;
         }

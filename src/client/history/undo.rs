@@ -184,13 +184,17 @@ pub async fn plan(client: &Client, undo: &Undo, at: i64) -> Result<Plan> {
         bounds.check(at)?;
         bounds.newest = at;
     }
+
     let (to, until) = match undo.target {
         Target::To(to) => (to, None),
         Target::Between(to, until) => (to, Some(until)),
         Target::Revert(revision) => (revision.saturating_sub(1), Some(revision)),
     };
-    until.map_or(Ok(()), |until| bounds.check(until))?;
+    if let Some(until) = until {
+        bounds.check(until)?;
+    }
     bounds.check(to)?;
+
     let mut planner = Planner {
         client,
         undo,
@@ -209,6 +213,7 @@ pub async fn plan(client: &Client, undo: &Undo, at: i64) -> Result<Plan> {
         leases: HashMap::new(),
         bytes: 0,
     };
+
     let ranges = match until {
         Some(_) => planner.find_reverted().await?,
         None => vec![undo.keys.clone()],
@@ -238,14 +243,10 @@ impl Planner<'_> {
     /// Finds the keys that the revisions to undo have changed, stores them in `reverted`, and returns ranges that
     /// contain them. Uses watch events, because a read would not show that a deleted key was created and deleted again.
     async fn find_reverted(&mut self) -> Result<Vec<Keys>> {
-        let (to, at) = (self.plan.to, self.plan.at);
-        let mut events = Events::open(
-            self.client,
-            &self.undo.keys,
-            (to, Some(at)),
-            Wanted::Changes,
-        )
-        .await?;
+        let revisions = (self.plan.to, Some(self.plan.at));
+        let mut events =
+            Events::open(self.client, &self.undo.keys, revisions, Wanted::Changes).await?;
+
         let mut keys = BTreeMap::<Vec<u8>, bool>::new();
         while let Some(events) = events.next().await? {
             for kv in events.into_iter().filter_map(|event| event.kv) {
@@ -258,6 +259,7 @@ impl Planner<'_> {
                 }
             }
         }
+
         let ranges = match (keys.first_key_value(), keys.last_key_value()) {
             (Some((first, _)), Some((last, _))) if keys.len() > MAX_SINGLE_READS => vec![Keys {
                 key: first.clone(),
@@ -273,15 +275,16 @@ impl Planner<'_> {
     async fn compare(&mut self, keys: &Keys) -> Result<()> {
         let mut olds = Pages::new(self.client, keys, self.plan.to);
         let mut news = Pages::new(self.client, keys, self.plan.at);
-        let (mut old, mut new) = (olds.next().await?, news.next().await?);
+        let mut old = olds.next().await?;
+        let mut new = news.next().await?;
+
         while let Some(key) = old.iter().chain(&new).map(|kv| kv.key.clone()).min() {
-            let (then, now) = (
-                old.take_if(|kv| kv.key == key),
-                new.take_if(|kv| kv.key == key),
-            );
+            let then = old.take_if(|kv| kv.key == key);
+            let now = new.take_if(|kv| kv.key == key);
             if then.is_some() {
                 old = olds.next().await?;
             }
+
             let exists = now.is_some();
             self.add(&key, then, now).await?;
             if exists {
@@ -307,6 +310,7 @@ impl Planner<'_> {
                     || now.as_ref().is_some_and(|kv| kv.mod_revision > self.until)
             }
         };
+
         let lease = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.lease);
         let has_same_value = then.as_ref().map(|kv| &kv.value) == now.as_ref().map(|kv| &kv.value);
         if has_same_value && lease(&then) == lease(&now) {
@@ -316,6 +320,7 @@ impl Planner<'_> {
         if has_same_value && drops_lease && lease(&now) == 0 {
             return Ok(());
         }
+
         let effect = match (&then, &now) {
             _ if has_changed => Effect::SkipChanged,
             _ if drops_lease && !self.undo.without_lease => Effect::SkipLeaseEnded,
@@ -323,6 +328,7 @@ impl Planner<'_> {
             (_, None) => Effect::Create,
             _ => Effect::Update,
         };
+
         let step = Step {
             key: key.to_vec(),
             effect,
@@ -335,6 +341,7 @@ impl Planner<'_> {
             has_same_value,
             position: self.plan.existing,
         };
+
         self.charge(step.bytes())?;
         if effect.is_skip() {
             self.plan.skipped.push(step);
@@ -366,7 +373,8 @@ impl Planner<'_> {
 impl Plan {
     /// Returns the number of transactions that a server with the default limits needs.
     pub fn transactions(&self) -> usize {
-        let (mut done, mut count) = (0, 0);
+        let mut done = 0;
+        let mut count = 0;
         while done < self.steps.len() {
             done = self.batch_end(done, BATCH_STEPS);
             count += 1;
@@ -390,12 +398,16 @@ impl Plan {
             Err(Error::Watch(_, Some(ApiError::PermissionDenied))) => {}
             checked => checked?,
         }
-        let (mut done, mut most, mut revision) = (0, BATCH_STEPS, self.at);
+
+        let mut done = 0;
+        let mut most = BATCH_STEPS;
+        let mut revision = self.at;
         while done < self.steps.len() {
             let end = self.batch_end(done, most);
             match client.kv().txn(self.transaction(done, end)).await {
                 Ok(response) if response.succeeded => {
-                    (done, revision) = (end, response.header.unwrap_or_default().revision);
+                    done = end;
+                    revision = response.header.unwrap_or_default().revision;
                     progress(done, revision);
                 }
                 Ok(_) => return Err(Error::Changed),
@@ -415,9 +427,11 @@ impl Plan {
         if !self.guards_range && self.steps.iter().all(|step| step.effect != Effect::Create) {
             return Ok(());
         }
+
         let bounds = bounds(client, &self.keys).await?;
         let revisions = (self.at.max(bounds.oldest), Some(bounds.newest));
         let mut events = Events::open(client, &self.keys, revisions, Wanted::Deletions).await?;
+
         let has_step = |key: &[u8]| {
             self.steps
                 .binary_search_by(|step| step.key[..].cmp(key))
@@ -451,20 +465,25 @@ impl Plan {
         let unchanged =
             |step: &Step| Keys::one(&step.key).modified(CompareResult::Equal, step.mod_revision);
         let mut compare = Vec::from_iter(steps.iter().map(unchanged));
+
         // Each transaction checks that the keys from its first step up to the next transaction's first step are
         // unchanged. Earlier transactions wrote no key in this part of the range.
         if self.guards_range {
-            let (mut part, mut positions) = (self.keys.clone(), 0..self.existing);
+            let mut part = self.keys.clone();
+            let mut positions = 0..self.existing;
             if start > 0 {
-                (part.key, positions.start) = (steps[0].key.clone(), steps[0].position);
+                part.key = steps[0].key.clone();
+                positions.start = steps[0].position;
             }
             if let Some(next) = self.steps.get(end) {
-                (part.end, positions.end) = (next.key.clone(), next.position);
+                part.end = next.key.clone();
+                positions.end = next.position;
             }
             if positions.len() <= MAX_GUARDED_KEYS {
                 compare.push(part.modified(CompareResult::Less, self.at + 1));
             }
         }
+
         TxnRequest::of(steps.iter().map(Step::operation)).only_if(compare)
     }
 }

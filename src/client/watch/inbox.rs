@@ -54,7 +54,10 @@ impl Output {
         let bytes = response.as_ref().map_or(0, size);
         let account = self.memory.as_ref().filter(|_| bytes >= LARGE_BYTES);
         let mut charge = account.map(|account| account.charge(Kind::Responses));
-        charge.iter_mut().for_each(|charge| charge.set(bytes));
+        if let Some(charge) = &mut charge {
+            charge.set(bytes);
+        }
+
         let budget = match bytes {
             ..LARGE_BYTES => None,
             size => {
@@ -62,6 +65,7 @@ impl Output {
                 self.budget.clone().acquire_many_owned(size).await.ok()
             }
         };
+
         let unread = Unread {
             response,
             _permit: budget,

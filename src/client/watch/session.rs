@@ -130,12 +130,15 @@ impl Session {
         for interval in [&mut periodic, &mut again] {
             interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         }
+
         loop {
             if self.watchers.is_empty() {
-                (answers, self.requests) = (None, None);
+                answers = None;
+                self.requests = None;
             } else if answers.is_none() {
                 answers = Some(self.connect());
             }
+
             let answer = async {
                 match &mut answers {
                     Some(answers) => answers.next().await.unwrap_or_else(|| Err(closed())),
@@ -172,15 +175,19 @@ impl Session {
         self.requests = Some(requests);
         self.creating.clear();
         self.ids.clear();
-        (self.unanswered, self.internal_progress) = (0, 0);
+        self.unanswered = 0;
+        self.internal_progress = 0;
         if std::mem::take(&mut self.owner_waits) {
             self.progress_due = self.progress_due.max(1);
         }
+
         let names: Vec<i64> = self.watchers.keys().copied().collect();
         for name in names {
             self.create(name);
         }
-        let (channel, options) = (self.client.channel.clone(), self.client.stream_options());
+
+        let channel = self.client.channel.clone();
+        let options = self.client.stream_options();
         let queue = UnboundedReceiverStream::new(queue);
         let opening = async move { channel.stream(Method::Watch, queue, options).await };
         Box::pin(opening.try_flatten_stream())
@@ -191,10 +198,12 @@ impl Session {
         let Some(watcher) = self.watchers.get_mut(&name) else {
             return;
         };
+
         watcher.id = None;
         watcher.fragments = None;
-        (watcher.early_progress, watcher.created_at) =
-            (self.unanswered.min(MAX_LATE_PROGRESS_RESPONSES), i64::MAX);
+        watcher.early_progress = self.unanswered.min(MAX_LATE_PROGRESS_RESPONSES);
+        watcher.created_at = i64::MAX;
+
         let mut request = watcher.request.clone();
         watcher.repeated = 0;
         if watcher.resumes && request.start_revision > 1 {
@@ -203,6 +212,7 @@ impl Session {
             request.start_revision -= 1;
             watcher.repeated = request.start_revision;
         }
+
         self.creating.push_back(name);
         self.send(RequestUnion::CreateRequest(request));
     }
@@ -235,6 +245,7 @@ impl Session {
             } => {
                 let namespace = &self.client.namespace;
                 namespace.prefix_range(&mut request.key, &mut request.range_end);
+
                 let watcher = WatcherState {
                     request,
                     output,
@@ -247,13 +258,15 @@ impl Session {
                     created_at: 0,
                 };
                 self.watchers.insert(name, watcher);
+
                 if self.requests.is_some() {
                     self.create(name);
                 }
             }
             Control::Progress => {
                 // Expect a progress response only if a watcher exists that could receive it.
-                (self.internal_progress, self.owner_waits) = (0, !self.watchers.is_empty());
+                self.internal_progress = 0;
+                self.owner_waits = !self.watchers.is_empty();
                 self.send_progress_request();
             }
             Control::Remove(name) => self.remove(name),
@@ -291,6 +304,7 @@ impl Session {
         let was_asked = std::mem::take(&mut self.owner_waits) || self.internal_progress == 0;
         self.internal_progress = self.internal_progress.saturating_sub(1);
         self.unanswered = self.unanswered.saturating_sub(1);
+
         // The progress response may predate the newest watchers. If the application requested progress after starting
         // them, it needs another response.
         let mut is_early = false;
@@ -303,6 +317,7 @@ impl Session {
                 watcher.advance(&response);
             }
         }
+
         self.progress_due += usize::from(was_asked);
         if is_early && self.progress_due > 0 {
             // Request progress again at once: the server has just answered, so its watchers are synced. Waiting for the
@@ -324,12 +339,13 @@ impl Session {
             let Some(watcher) = self.watchers.get(name) else {
                 continue;
             };
-            if previous
+            let is_notified = previous
                 .as_ref()
-                .is_some_and(|previous| previous.is_same(&watcher.output))
-            {
+                .is_some_and(|previous| previous.is_same(&watcher.output));
+            if is_notified {
                 continue;
             }
+
             let output = watcher.output.clone();
             output.send(Ok(response.clone())).await;
             previous = Some(output);
@@ -348,26 +364,30 @@ impl Session {
             // The watcher was dropped before the server confirmed it.
             return self.cancel(response.watch_id);
         };
+
         debug_assert!(watcher.id.is_none(), "{name} was created twice");
         watcher.id = Some(response.watch_id);
         watcher.created_at = response.header.map_or(i64::MAX, |header| header.revision);
-        if watcher.request.start_revision == 0
-            || watcher.request.start_revision > watcher.created_at
-        {
+        let start = watcher.request.start_revision;
+        let starts_after_creation = start == 0 || start > watcher.created_at;
+        if starts_after_creation {
             // The watcher's start revision is after the revision of its `created` response. So an older progress
             // response cannot make it skip events.
             watcher.early_progress = 0;
         }
+
         self.ids.insert(response.watch_id, name);
         if watcher.announced {
             return;
         }
+
         watcher.announced = true;
         if let (0, Some(header)) = (watcher.request.start_revision, &response.header) {
             // Replace "from now on" with a fixed start revision, so that a reconnect misses no events.
             watcher.request.start_revision = header.revision + 1;
             watcher.resumes = true;
         }
+
         response.watch_id = name;
         watcher.output.send(Ok(response)).await;
     }
@@ -380,6 +400,7 @@ impl Session {
         let Some(mut response) = watcher.merge_fragments(response) else {
             return;
         };
+
         if watcher.only_repeated_is_compacted(&response) {
             watcher.resumes = false;
             if let Some(id) = watcher.id.take() {
@@ -391,13 +412,16 @@ impl Session {
         if watcher.remove_repeated(&mut response) {
             return;
         }
+
         watcher.advance(&response);
         response.watch_id = name;
         for event in &mut response.events {
             let kvs = event.kv.iter_mut().chain(&mut event.prev_kv);
             self.client.namespace.strip_all(kvs);
         }
-        let (ended, compacted) = (response.canceled, response.compact_revision != 0);
+
+        let ended = response.canceled;
+        let compacted = response.compact_revision != 0;
         watcher.output.send(Ok(response)).await;
         if ended && compacted {
             // The server keeps the ID of a compacted watch until the client cancels it.
@@ -429,6 +453,7 @@ impl WatcherState {
             }
             None => response,
         };
+
         if more {
             self.fragments = Some(whole);
             return None;
@@ -464,6 +489,7 @@ impl WatcherState {
             (None, Some(header)) if !response.canceled => header.revision + 1,
             _ => return,
         };
+
         if next > self.request.start_revision {
             self.request.start_revision = next;
             self.resumes = true;
