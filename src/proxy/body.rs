@@ -40,10 +40,12 @@ pub(crate) async fn relay(
         if let Some(first) = receive(answer.body_mut(), max_bytes, &mut charge).await? {
             return Ok(answer.map(|rest| follow(first, rest, account).holding(charge)));
         }
+
         // The cluster has applied a write already, so its error must not make the client retry.
         if method.repeats() != RetryPolicy::Read {
             return Err(Unlisted::ResponseTooLarge.into());
         }
+
         drop(answer);
         charge.retry().await?;
     }
@@ -57,7 +59,10 @@ async fn receive(
     charge: &mut Charge,
 ) -> Result<Option<Vec<Frame<Data>>>, Status> {
     const WINDOW: usize = STREAM_WINDOW_BYTES as usize;
-    let (mut frames, mut received, mut size) = (Vec::new(), 0, 0);
+
+    let mut frames = Vec::new();
+    let mut received = 0;
+    let mut size = 0;
     while size <= WINDOW
         && !frames.last().is_some_and(Frame::is_trailers)
         && let Some(frame) = body.frame().await
@@ -75,12 +80,14 @@ async fn receive(
             received += data.len();
             size = size.max(received);
         }
+
         let needed = size.min(received + WINDOW);
         if charge.reserve(needed, needed).is_err() {
             return Ok(None);
         }
         frames.push(frame);
     }
+
     let frames = frames
         .into_iter()
         .map(|frame| charged(frame, charge.account()))
@@ -99,6 +106,7 @@ pub(crate) fn follow(first: Vec<Frame<Data>>, rest: ResponseBody, account: &Arc<
     if first.is_empty() && rest.is_end_stream() {
         return Body::empty();
     }
+
     let account = account.clone();
     let rest = BodyStream::new(rest).map_ok(move |frame| charged(frame, &account));
     // A response that ends without trailers is incomplete.

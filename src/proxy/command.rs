@@ -294,6 +294,7 @@ fn read<T: FromArgMatches>(
     let Some(read) = driver::read(&line, parse::check_extra_words)? else {
         return Ok(Program::Nothing);
     };
+
     let mut program = choose(read);
     if line.flags.get("endpoints").is_some_and(Vec::is_empty) {
         // An explicitly empty `--endpoints` must not fall back to the default endpoint.

@@ -20,7 +20,9 @@ pub(crate) async fn endpoints(discovery: &Discovery) -> Result<Vec<Found>, Strin
         discovery_srv_name: suffix,
         insecure_discovery,
     } = discovery;
-    let (mut found, mut failed) = (Vec::new(), String::new());
+
+    let mut found = Vec::new();
+    let mut failed = String::new();
     for (service, scheme) in SERVICES {
         let name = match suffix.as_str() {
             "" => format!("_{service}._tcp.{domain}"),
@@ -37,6 +39,7 @@ pub(crate) async fn endpoints(discovery: &Discovery) -> Result<Vec<Found>, Strin
             Err(error) => failed = format!(": {}", os_text(&error)),
         }
     }
+
     if found.is_empty() {
         Err(format!("no endpoints found for {domain}{failed}"))
     } else {

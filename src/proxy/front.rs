@@ -83,6 +83,7 @@ impl Front {
         if self.logs {
             info!(method = method.path(), from = remote.address, "a call");
         }
+
         let answered = match method {
             Method::Watch => caller::messages(request, remote).map(|(caller, requests, open)| {
                 watch::call(self.hub.clone(), caller, requests, open, self.stop.clone())
@@ -115,25 +116,31 @@ impl Front {
         request: Request<RequestBody>,
         remote: &Arc<Remote>,
     ) -> Result<Response<Body>, Status> {
-        let ((head, mut body), account) = (request.into_parts(), remote.account());
+        let (head, mut body) = request.into_parts();
+        let account = remote.account();
         let mut call = account.open_call(0)?;
         let frame = message::receive_frame(&mut body, MAX_REQUEST_BYTES, remote).await?;
         drop(body);
         call.resize(call_bytes(frame.len()))?;
-        let (length, limit) = (frame.len() - message::PREFIX, self.max_send);
+
+        let length = frame.len() - message::PREFIX;
+        let limit = self.max_send;
         if length > limit {
             return Err(Detailed::TooLargeToSend { length, limit }.into());
         }
+
         if method == Method::MemberList && self.registry.answers() {
             let members = self.registry.members().await;
             let encoding = Encoding::of(&head.headers)?;
             return own_reply(message::write(&members)?, encoding, remote).await;
         }
+
         let frame = if self.is_ordered && method == Method::Range {
             linearizable(frame, &head.headers, remote).await?
         } else {
             frame
         };
+
         if let Some(client) = &self.namespaced_client
             && namespaced::concerns(method)
         {
@@ -146,6 +153,7 @@ impl Front {
             drop(client);
             return own_reply(response, encoding, remote).await;
         }
+
         // Calls that can wait for hours use separate connections too, because members limit the streams of each.
         let is_long = matches!(
             method,
@@ -158,6 +166,7 @@ impl Front {
             (None, Method::Range) if !is_single_key_range(&frame) => &self.bulk_client,
             (None, _) => &self.client,
         };
+
         if matches!(method, Method::Observe | Method::HealthWatch) {
             // These streams never end, so each message is passed on when it arrives.
             let answer = client.relay(method, &head.headers, &frame).await?;
@@ -165,6 +174,7 @@ impl Front {
                 answer.map(|rest| body::follow(Vec::new(), rest, &account).holding((call, lane)))
             );
         }
+
         body::relay(
             client,
             method,
@@ -194,10 +204,10 @@ async fn linearizable(frame: Bytes, headers: &HeaderMap, remote: &Remote) -> Res
     let message = unpack_any(frame, encoding, MAX_REQUEST_BYTES, remote).await?;
     let mut request: RangeRequest = message::decode(&message[..])?;
     request.serializable = false;
+
     let charge = remote.account().charge(Kind::Requests);
-    Ok(message::pack(message::write(&request)?, encoding, charge)
-        .await?
-        .0)
+    let (frame, _) = message::pack(message::write(&request)?, encoding, charge).await?;
+    Ok(frame)
 }
 
 /// Returns true if the framed range request has a key and no range end. Returns false if in doubt.

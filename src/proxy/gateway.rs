@@ -51,9 +51,11 @@ pub(crate) async fn run(gateway: Gateway, records: Vec<SrvRecord>) -> Result<(),
     let listener = TcpListener::bind(listen).await;
     let listener =
         listener.map_err(|error| format!("listen tcp {listen}: bind: {}", os_text(&error)))?;
+
     info!(endpoints = ?raw(endpoints.clone()), "ready to proxy client requests");
     super::start::greet(listen, &endpoints);
     notify_init();
+
     let endpoints = Arc::new(Endpoints::new(endpoints, records, gateway.retry_delay));
     let _retry = task::spawn("retry endpoints", endpoints.clone().retry_inactive());
     loop {
@@ -79,15 +81,18 @@ fn check(gateway: &Gateway) -> Result<Vec<String>, String> {
         return Err(format!("failed to validate listen address: {listen}"));
     }
     let own = resolve(listen).map_err(|error| format!("failed to resolve listen host: {error}"))?;
+
     let mut endpoints = Vec::new();
     for given in &gateway.endpoints {
         let bare = given
             .strip_prefix("http://")
             .or(given.strip_prefix("https://"));
         let bare = bare.unwrap_or(given);
-        if bare.is_empty() || bare.contains('/') || !bare.contains(':') {
+        let is_malformed = bare.is_empty() || bare.contains('/') || !bare.contains(':');
+        if is_malformed {
             return Err(format!("error parsing endpoint {given:?}"));
         }
+
         let addresses =
             resolve(bare).map_err(|error| format!("failed to resolve endpoint host: {error}"))?;
         if addresses.iter().any(|address| own.contains(address)) {
@@ -97,6 +102,7 @@ fn check(gateway: &Gateway) -> Result<Vec<String>, String> {
         }
         endpoints.push(bare.to_string());
     }
+
     if endpoints.is_empty() {
         Err("no endpoints found".into())
     } else {
@@ -130,6 +136,7 @@ impl Endpoints {
         let Some(mut server) = self.dial().await else {
             return warn!("no endpoint can be reached; closing the client's connection");
         };
+
         let _ = (client.set_nodelay(true), server.set_nodelay(true));
         // Ignore I/O errors: the connections to the client and to the endpoint are both closed, so each side notices
         // the failure.
@@ -143,6 +150,7 @@ impl Endpoints {
             let (before, after) = self.all.split_at(first);
             return after.iter().chain(before).collect();
         }
+
         let mut records = self.records.clone();
         dns::arrange(&mut records);
         let addresses = records.iter().map(discovery::address);
@@ -160,7 +168,8 @@ impl Endpoints {
                 Ok(stream) => return Some(stream),
                 Err(error) => {
                     endpoint.is_active.store(false, Ordering::Relaxed);
-                    let (address, error) = (&endpoint.address, os_text(&error));
+                    let address = &endpoint.address;
+                    let error = os_text(&error);
                     warn!(address, interval = ?self.retry, error = %error, "deactivated endpoint");
                 }
             }

@@ -60,6 +60,7 @@ impl Pages {
         if head.method != http::Method::GET {
             return answer(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Method Not Allowed\n");
         }
+
         match head.uri.path() {
             "/metrics" => self.metrics().await,
             "/proxy/metrics" => {
@@ -107,6 +108,7 @@ impl Pages {
         let config = self.itself.clone().ok_or("no connection to proxy")?;
         let client = Client::connect(config).await.map_err(health_error)?;
         check(&client).await?;
+
         let watch = client.watch();
         let created = watch.create(Keys::one(b"a").watch_from(0));
         match tokio::time::timeout(WATCH_TIMEOUT, created).await {

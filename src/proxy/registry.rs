@@ -69,11 +69,13 @@ impl Registry {
             id: 0,
         };
         let id = lease.grant(grant).await?.id;
+
         let metadata = json!({ "name": self.name }).to_string();
         let value = json!({"Op": 0, "Addr": self.address, "Metadata": metadata});
         let request = PutRequest::new(self.key(), value.to_string()).with_lease(id);
         self.client.kv().put(request).await?;
         info!(address = self.address, "registered the proxy");
+
         let mut renewals = lease.keep_alive(id);
         while renewals.next().await.is_some() {}
         warn!(
@@ -88,6 +90,7 @@ impl Registry {
         if self.prefix.is_empty() {
             return;
         }
+
         let request = DeleteRangeRequest::one(self.key());
         // If the proxy's registration cannot be deleted now, it is deleted when its lease expires.
         let _ = self.client.kv().delete(request).await;

@@ -88,7 +88,9 @@ impl Renewals {
         stop: CancellationToken,
     ) -> Response<Body> {
         let (sender, pieces) = mpsc::channel(MAX_QUEUED_RESPONSES);
-        let (renewals, remote) = (self.clone(), requests.remote.clone());
+        let renewals = self.clone();
+        let remote = requests.remote.clone();
+
         // The task that answers the renewals ends with the client's stream, or when the proxy stops.
         let answering = task::boxed(async move {
             let ended = tokio::select! {
@@ -119,6 +121,7 @@ impl Renewals {
             let frame = message::encode(&wait(answer).await?, Encoding::Identity)?;
             let _ = answers.send(Ok(frame.into())).await;
         }
+
         let charge = requests.remote.account().charge(Kind::Requests);
         let renew = |id| self.renew(caller, id);
         let mut renewed = pin!(renewals::in_order(renewals::ids(requests), charge, renew));
@@ -149,6 +152,7 @@ impl Renewals {
         {
             return upstream.clone();
         }
+
         upstreams.retain(|_, upstream| !upstream.is_closed());
         let upstream = self.open(caller);
         upstreams.insert(caller.clone(), upstream.clone());
@@ -165,6 +169,7 @@ impl Renewals {
             waiting: VecDeque::new(),
             _ticket: ticket,
         };
+
         // The stream's task ends after `IDLE_TIMEOUT` without renewals, or when all senders are dropped.
         task::detach("shared renewals", upstream.run());
         sender
@@ -204,6 +209,7 @@ impl Upstream {
         if !is_transient && let Some(renewal) = self.waiting.pop_front() {
             let _ = renewal.answer.send(Err(error.into()));
         }
+
         self.waiting.retain(|renewal| !renewal.answer.is_closed());
         if is_transient {
             tokio::time::sleep(REOPEN_AFTER).await;
@@ -215,6 +221,7 @@ impl Upstream {
         if self.waiting.is_empty() && !self.wait().await {
             return Ok(());
         }
+
         // The channel has capacity for all pending lease renewals, so `try_send` never finds it full.
         let (requests, queue) = mpsc::channel(MAX_IN_FLIGHT);
         let renew = |renewal: &Renewal| requests.try_send(LeaseKeepAliveRequest { id: renewal.id });
@@ -222,6 +229,7 @@ impl Upstream {
             .iter()
             .try_for_each(renew)
             .map_err(|_| lost())?;
+
         let mut answers = self.client.lease().renewals(ReceiverStream::new(queue));
         let mut idle_timeout = IDLE_TIMEOUT;
         loop {

@@ -71,6 +71,7 @@ pub(crate) fn proxy(start: Start) -> ExitCode {
 fn run_to_end(start: Start) -> Result<ShutdownCause, Failure> {
     kv_net::raise_file_limit();
     check(&start)?;
+
     if start.debug {
         let options = telemetry::Options {
             level: telemetry::Level::Debug,
@@ -80,6 +81,7 @@ fn run_to_end(start: Start) -> Result<ShutdownCause, Failure> {
         };
         telemetry::configure(options)?;
     }
+
     task::run(&runtime()?, run(start))
 }
 
@@ -110,6 +112,7 @@ fn check(start: &Start) -> Result<(), String> {
     if registers && start.advertise_client_url.is_empty() {
         return Err("invalid advertise-client-url \"\"".into());
     }
+
     if !start.experimental_leasing_prefix.is_empty() {
         warn!("--experimental-leasing-prefix has no effect: the proxy does not lease keys");
     }
@@ -118,6 +121,7 @@ fn check(start: &Start) -> Result<(), String> {
             "--enable-pprof has no effect, because there is no Go runtime; profile this process with `perf record --pid`"
         );
     }
+
     check_tls(start)
 }
 
@@ -153,6 +157,7 @@ async fn discover(
     if discovery.discovery_srv.is_empty() {
         return Ok(Vec::new());
     }
+
     let found = discovery::endpoints(discovery).await?;
     let (urls, records) = found.into_iter().unzip();
     *endpoints = urls;
@@ -168,6 +173,7 @@ async fn run(mut start: Start) -> Result<ShutdownCause, Failure> {
         "memory",
         kv_overload::enforce(Threads::current(), |_| 0, || 0),
     );
+
     let mut signals = Signals::new()?;
     let tls = acceptor(&start)?;
     let scheme = if tls.is_some() { "https" } else { "http" };
@@ -176,6 +182,7 @@ async fn run(mut start: Start) -> Result<ShutdownCause, Failure> {
         address = bound.address,
         "listening for gRPC proxy client requests"
     );
+
     let config = upstream(&start)?;
     if let Some(warning) = config.ignored_setting() {
         warn!("{warning}");
@@ -183,6 +190,7 @@ async fn run(mut start: Start) -> Result<ShutdownCause, Failure> {
     let client = Client::connect(config).await?;
     let stop = CancellationToken::new();
     let front = Arc::new(front(&start, client, stop.clone())?);
+
     let settings = Settings {
         is_essential: false,
         max_concurrent_streams: u32::try_from(start.max_concurrent_streams).unwrap_or(u32::MAX),
@@ -197,6 +205,7 @@ async fn run(mut start: Start) -> Result<ShutdownCause, Failure> {
         "client listener",
         kv_net::serve(bound, front.clone(), settings.clone(), stop.clone()),
     );
+
     if !start.metrics_addr.is_empty() {
         let bound = bind(&start.metrics_addr)?;
         info!(address = bound.address, "gRPC proxy listening for metrics");
@@ -210,15 +219,18 @@ async fn run(mut start: Start) -> Result<ShutdownCause, Failure> {
             kv_net::serve(bound, service, settings, stop.clone()),
         );
     }
+
     info!("started gRPC proxy");
     greet(&start.listen_addr, &start.endpoints);
     notify_init();
+
     let ending = tokio::select! {
         ending = signals.next() => ending,
         () = keep_in_sync(&front, start.endpoints_auto_sync_interval) => return Err("internal error: the task that updates the endpoints has ended".into()),
         () = front.registry.run() => return Err("internal error: the task that registers the proxy has ended".into()),
         Some(ended) = listeners.join_next() => return Err(format!("a listener failed: {ended:?}").into()),
     };
+
     info!(signal = ending.name(), "received signal; shutting down");
     front.registry.leave().await;
     stop.cancel();
@@ -258,6 +270,7 @@ fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front
     };
     let keys = namespaced_client.as_ref().unwrap_or(&client);
     let max_receive = usize::try_from(start.max_recv_bytes).unwrap_or(usize::MAX);
+
     // Large responses use separate connections to the cluster, so that they do not block small calls while they are
     // unread.
     let bulk_client = client.with_new_connections()?;
@@ -267,6 +280,7 @@ fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front
     } else {
         Some(itself(start))
     };
+
     Ok(Front {
         hub: hub.clone(),
         renewals: Renewals::new(hub),
@@ -328,6 +342,7 @@ fn upstream(start: &Start) -> Result<Config, Reason> {
         forbid_common_name: true,
         ..tls::Options::from_files(&start.cert, &start.key, &start.cacert)
     };
+
     let mut config = Config::new(start.endpoints.iter().map(String::as_str));
     (config.dialer, config.tls) = Dialer::of_user(options)?;
     config.stream_window_bytes = body::STREAM_WINDOW_BYTES;
@@ -339,6 +354,7 @@ fn upstream(start: &Start) -> Result<Config, Reason> {
             while_idle: start.permit_without_stream,
         };
     }
+
     config.max_send_bytes = size_limit(start.max_send_bytes);
     config.max_receive_bytes = usize::try_from(start.max_recv_bytes).ok();
     Ok(config)
@@ -353,6 +369,7 @@ fn acceptor(start: &Start) -> Result<Option<Arc<tls::Acceptor>>, Reason> {
         &start.tls_max_version,
         &start.listen_cipher_suites,
     )?;
+
     let mut options = tls::Options {
         client_cert_auth: !start.trusted_ca_file.is_empty(),
         crl: start.client_crl_file.clone(),
@@ -362,6 +379,7 @@ fn acceptor(start: &Start) -> Result<Option<Arc<tls::Acceptor>>, Reason> {
     if options.is_empty() && !start.auto_tls {
         return Ok(None);
     }
+
     if options.is_empty() {
         let dir = std::path::Path::new(&start.data_dir).join("fixtures/proxy");
         let host = start.listen_addr.rsplit_once(':');
@@ -369,6 +387,7 @@ fn acceptor(start: &Start) -> Result<Option<Arc<tls::Acceptor>>, Reason> {
         (options.cert, options.key) =
             tls::make_certificate(&dir, &hosts, start.self_signed_cert_validity)?;
     }
+
     let acceptor = tls::Acceptor::new(&options, tls::Endpoint::Client)?;
     Ok(Some(Arc::new(acceptor)))
 }

@@ -34,7 +34,8 @@ pub(crate) fn revision(event: &Event) -> i64 {
 
 impl Batch {
     pub(crate) fn new(of: ResponseHeader, events: Vec<Event>) -> Batch {
-        let (last, mut bytes) = (events.last().map_or(0, revision), size_of::<Batch>());
+        let last = events.last().map_or(0, revision);
+        let mut bytes = size_of::<Batch>();
         let encode = |event: Event| {
             let mut encoded = Vec::with_capacity(message::encoded_len(EVENTS_FIELD, &event));
             message::encode(EVENTS_FIELD, &event, &mut encoded);
@@ -45,6 +46,7 @@ impl Batch {
             };
             (revision(&event), filter, encoded.into())
         };
+
         Batch {
             header: of,
             encoded_header: header(&of),

@@ -60,6 +60,7 @@ impl Upstream {
             memory: Arc::default(),
             _ticket: ticket,
         });
+
         let route = route(Arc::downgrade(&upstream), responses);
         upstream
             .router
@@ -76,6 +77,7 @@ impl Upstream {
         // A member reports no progress for a watch that starts at a future revision, so start the watch one revision
         // before `from`. The events of that extra revision are discarded.
         request.start_revision = (from - 1).max(1);
+
         let state = State {
             recent: RecentEvents::new(from, &self.memory),
             notices: (0, ResponseHeader::default()),
@@ -84,6 +86,7 @@ impl Upstream {
             joined: 0,
             waiting: BTreeMap::new(),
         };
+
         // Hold the lock until the new shared watch is registered, because the cluster's first response for it may
         // arrive immediately.
         let mut routes = self.routes.lock();
@@ -116,6 +119,7 @@ impl Upstream {
             }
             return;
         }
+
         let waiter = self.routes.lock().progress_waiters.pop_front();
         let waiter = waiter.and_then(|notifier| notifier.upgrade());
         if let (Some(notifier), Some(header)) = (waiter, response.header) {
@@ -185,10 +189,12 @@ impl Feed {
         if state.has_ended || !state.recent.covers(next) {
             return None;
         }
+
         state.readers += 1;
         state.joined += 1;
         metrics::PROXY_WATCHERS.inc();
         notifier.wake(watcher);
+
         Some(Reader {
             feed: self.clone(),
             number: state.joined,
@@ -211,6 +217,7 @@ impl Feed {
         if response.created {
             return;
         }
+
         let mut state = self.state.lock();
         let readers = state.readers as u64;
         if response.events.is_empty() {
@@ -283,10 +290,12 @@ impl Reader {
         if state.has_ended {
             return ReadResult::Gone;
         }
+
         let (number, header) = state.notices;
         if std::mem::replace(&mut self.noticed, number) != number {
             return ReadResult::Notice(header);
         }
+
         state
             .waiting
             .insert(self.number, (self.notifier.clone(), self.watcher));

@@ -68,6 +68,7 @@ impl Hub {
         ] {
             headers.insert(name, HeaderValue::from_static(value));
         }
+
         // Any call would show whether there is a leader, and AuthStatus is cheap. The five zero bytes are the gRPC
         // prefix of its empty request.
         let nothing = Bytes::from_static(&[0; PREFIX]);
@@ -75,6 +76,7 @@ impl Hub {
             .client
             .relay(Method::AuthStatus, &headers, &nothing)
             .await;
+
         let refusal = Status::from_header_map(answer.ok()?.headers())?;
         Some(refusal).filter(|status| ApiError::from_status(status) == Some(ApiError::NoLeader))
     }
@@ -110,10 +112,12 @@ impl Hub {
             range_end: request.range_end.clone(),
             prev_kv: request.prev_kv,
         };
+
         let mut groups = self.groups.lock();
         if let Some(group) = groups.get(&key).and_then(Weak::upgrade) {
             return group;
         }
+
         let group = Arc::new(Group {
             hub: self.clone(),
             key: key.clone(),
@@ -129,6 +133,7 @@ impl Hub {
         if let Some(upstream) = upstreams.get(caller).and_then(Weak::upgrade) {
             return upstream;
         }
+
         upstreams.retain(|_, upstream| upstream.strong_count() > 0);
         let (client, ticket) = self.lane();
         let upstream = Upstream::open(&caller.client(&client), ticket);
@@ -166,16 +171,17 @@ impl Group {
         if !self.is_shared() {
             return None;
         }
+
         let mut feed = self.feed.lock();
         let running = feed.upgrade().filter(|feed| !feed.has_ended());
         if let Some(running) = running {
             return running.join(next, notifier, watcher);
         }
-        let started = if is_current {
-            self.start_feed(next)?
-        } else {
+
+        if !is_current {
             return None;
-        };
+        }
+        let started = self.start_feed(next)?;
         *feed = Arc::downgrade(&started);
         started.join(next, notifier, watcher)
     }

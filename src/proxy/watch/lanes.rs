@@ -51,6 +51,7 @@ impl Lanes {
             lanes.len() - 1
         });
         let taken = (lanes[at].client.clone(), lanes[at].ticket.clone());
+
         // Close unused sets of connections, except the first one, which the short calls use.
         let mut number = 0;
         lanes.retain(|lane| {

@@ -46,6 +46,7 @@ impl RecentEvents {
         if events.is_empty() {
             return;
         }
+
         let batch = Batch::new(header, events);
         debug_assert!(batch.last >= self.next, "batches are not in order");
         self.next = batch.last + 1;

@@ -34,11 +34,10 @@ pub(crate) fn call(
     open: Charge,
     stop: CancellationToken,
 ) -> Response<Body> {
-    let (outbox, closed) = (
-        Outbox::new(open.account().clone()),
-        CancellationToken::new(),
-    );
+    let outbox = Outbox::new(open.account().clone());
+    let closed = CancellationToken::new();
     let notifier = Arc::<Notifier>::default();
+
     let asked = hub.clone();
     let needs_leader = caller.needs_leader();
     let leaderless = async move {
@@ -48,6 +47,7 @@ pub(crate) fn call(
         }
         std::future::pending().await
     };
+
     let remote = requests.remote.clone();
     let stream = Stream {
         watchers: Watchers::new(hub, caller, outbox.clone(), notifier.clone()),
@@ -58,11 +58,13 @@ pub(crate) fn call(
         share_pause: MIN_SHARE_PAUSE,
         share_at: Instant::now() + MIN_SHARE_PAUSE,
     };
+
     // The serving task ends with the client's watch stream, or when the proxy stops.
     task::detach(
         "proxied watch",
         remote.in_turns(task::boxed(stream.run(stop, leaderless))),
     );
+
     let closes = closed.drop_guard();
     let responses = futures_util::stream::poll_fn(move |cx| {
         let _closes_on_drop = &closes;
@@ -104,13 +106,15 @@ impl Stream {
             if has_more && !is_behind {
                 tokio::task::yield_now().await;
             }
-            let is_time = tokio::select! {
+
+            let is_time_to_share = tokio::select! {
                 request = next(&mut self.requests), if !is_behind && self.watchers.takes_requests() => {
                     match request.transpose()? {
                         Some(request) => self.handle_request(request).await?,
                         None => self.requests = None,
                     }
-                    (self.share_pause, self.share_at) = (MIN_SHARE_PAUSE, Instant::now() + MIN_SHARE_PAUSE);
+                    self.share_pause = MIN_SHARE_PAUSE;
+                    self.share_at = Instant::now() + MIN_SHARE_PAUSE;
                     false
                 }
                 response = self.watchers.recv(), if !is_behind => {
@@ -123,7 +127,8 @@ impl Stream {
                 () = self.closed.cancelled() => return Ok(()),
                 () = tokio::time::sleep_until(self.share_at) => true,
             };
-            if is_time {
+
+            if is_time_to_share {
                 self.try_share_idle_watchers();
             }
         }

@@ -201,6 +201,7 @@ impl Watchers {
                 _ticket: ticket,
             }
         });
+
         // Request unfragmented responses from the cluster. The proxy itself fragments them for the client.
         let request = WatchCreateRequest {
             fragment: false,
@@ -225,6 +226,7 @@ impl Watchers {
         if response.created {
             self.awaited.remove(&response.watch_id);
         }
+
         if response.watch_id == -1 {
             self.handle_progress(&response);
         } else if let Some((request, charge)) = self.creating.remove(&response.watch_id) {
@@ -241,6 +243,7 @@ impl Watchers {
         if !self.creating.is_empty() {
             return Ok(());
         }
+
         // Free the map of pending create requests, because most streams create no more watchers.
         self.creating = HashMap::new();
         match self.held.take() {
@@ -268,11 +271,13 @@ impl Watchers {
             });
             return self.close_dedicated_if_unused();
         }
+
         let is_taken = |id: i64| self.all.contains_key(&id);
         let Some(id) = self.free.choose(request.watch_id, is_taken) else {
             self.enqueue(&refused(response.header, DUPLICATE_WATCH.into()));
             return self.cancel_dedicated(number);
         };
+
         let now = response.header.map_or(0, |header| header.revision);
         if request.start_revision == 0 {
             request.start_revision = now + 1;
@@ -280,6 +285,7 @@ impl Watchers {
         // A watch of a future revision must not start a feed. The cluster would then ignore the progress requests of
         // all clients that share the feed's stream.
         let is_current = request.start_revision == now + 1;
+
         let watcher = Watcher {
             from: request.start_revision,
             group: self.hub.group(&self.caller, &request),
@@ -289,6 +295,7 @@ impl Watchers {
         };
         self.all.insert(id, watcher);
         self.numbers.insert(number, id);
+
         // Discard the client's pending progress requests, because the cluster's responses to them would not cover the
         // new watcher.
         self.progress_requests.clear();
@@ -315,6 +322,7 @@ impl Watchers {
             }
             response.created = false;
         }
+
         let Some(watcher) = self.all.get_mut(&id).filter(|_| !response.created) else {
             return Ok(());
         };
@@ -323,9 +331,11 @@ impl Watchers {
             self.ended(id, response);
             return Ok(());
         }
+
         let now = response.header.map_or(0, |header| header.revision);
         let last = response.events.last().map_or(now, revision);
         watcher.request.start_revision = watcher.request.start_revision.max(last + 1);
+
         if response.events.is_empty() {
             self.enqueue(&response);
         } else {
@@ -333,6 +343,7 @@ impl Watchers {
             batch.send(&watcher.request, id, 0, &self.outbox);
             self.sent = self.sent.max(last);
         }
+
         self.try_share(id, last == now);
         Ok(())
     }
@@ -348,6 +359,7 @@ impl Watchers {
         if response.compact_revision == 0 {
             self.all.remove(&id);
         }
+
         self.enqueue(&response);
         self.close_dedicated_if_unused();
     }
@@ -360,6 +372,7 @@ impl Watchers {
         let Source::Dedicated(number) = watcher.source else {
             return;
         };
+
         let next = watcher.request.start_revision;
         if let Some(reader) = watcher.group.join(next, is_current, &self.notifier, id) {
             watcher.source = Source::Shared(reader);
@@ -383,9 +396,11 @@ impl Watchers {
     /// Closes this client's own stream to the cluster if it has no watchers. Progress requests then stop waiting for
     /// its responses.
     fn close_dedicated_if_unused(&mut self) {
-        if !self.numbers.is_empty() || !self.creating.is_empty() || self.own.take().is_none() {
+        let is_used = !self.numbers.is_empty() || !self.creating.is_empty();
+        if is_used || self.own.take().is_none() {
             return;
         }
+
         for pending in &mut self.progress_requests {
             pending.own = pending.own.filter(Option::is_some);
         }
@@ -399,6 +414,7 @@ impl Watchers {
         if let Source::Dedicated(number) = watcher.source {
             self.cancel_dedicated(number);
         }
+
         let revision = self.header.revision.max(self.sent);
         self.enqueue(&WatchResponse {
             header: Some(ResponseHeader {
@@ -439,6 +455,7 @@ impl Watchers {
             if !self.outbox.takes_new_events() || self.events_read >= EVENTS_PER_YIELD {
                 return Ok(false);
             }
+
             let next = watcher.request.start_revision;
             match reader.read(next) {
                 ReadResult::Nothing => break,
@@ -474,6 +491,7 @@ impl Watchers {
         let Some(request) = self.all.get(&id).map(|watcher| watcher.request.clone()) else {
             return Ok(());
         };
+
         let number = self.start_dedicated(WatchCreateRequest {
             watch_id: 0,
             ..request
@@ -483,6 +501,7 @@ impl Watchers {
         if let Some(watcher) = self.all.get_mut(&id) {
             watcher.source = Source::Dedicated(number);
         }
+
         self.progress_requests.clear();
         Ok(())
     }
@@ -516,6 +535,7 @@ impl Watchers {
             self.progress_requests.pop_front();
         }
         self.progress_requested_at = Instant::now();
+
         let mut pending = PendingProgress::default();
         for watcher in self.all.values() {
             match &watcher.source {
@@ -529,6 +549,7 @@ impl Watchers {
                 Source::Shared(_) => {}
             }
         }
+
         if pending.own.is_some() {
             self.request_dedicated_progress();
         }
@@ -541,9 +562,10 @@ impl Watchers {
             return;
         };
         self.store_progress(|pending| &mut pending.own, header);
-        let there = self.numbers.iter();
-        let there = there.filter(|(number, _)| !self.awaited.contains(number));
-        let ids: Vec<i64> = there.map(|(_, id)| *id).collect();
+
+        let numbers = self.numbers.iter();
+        let confirmed = numbers.filter(|(number, _)| !self.awaited.contains(number));
+        let ids: Vec<i64> = confirmed.map(|(_, id)| *id).collect();
         for id in ids {
             if let Some(watcher) = self.all.get_mut(&id) {
                 let next = watcher.request.start_revision.max(header.revision + 1);
@@ -561,6 +583,7 @@ impl Watchers {
             .filter(|(_, watcher)| shares(watcher))
             .map(|(id, _)| *id)
             .collect();
+
         for id in ids {
             // Queue all events before reporting progress, or older events would follow the report. Watchers with
             // unread events stay queued in the notifier.
@@ -569,6 +592,7 @@ impl Watchers {
                 return Ok(());
             }
         }
+
         self.store_progress(|pending| &mut pending.shared, header);
         Ok(())
     }
