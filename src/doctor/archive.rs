@@ -36,11 +36,13 @@ pub async fn examine_archive(url: &str, cluster: &Cluster, config: &Config) -> F
 
 /// Returns the summary of the archive once it has the revision of `cluster`, or else its problems.
 async fn compare(url: &str, cluster: &Cluster, config: &Config) -> Result<String, String> {
-    let (start, wanted) = (Instant::now(), cluster.revision());
+    let start = Instant::now();
+    let wanted = cluster.revision();
     loop {
         let status = status(url).await?;
         let summary = status["summary"].as_str().unwrap_or_default();
         let problem = |text: &str| Err(format!("{text}\n{summary}"));
+
         let Some(history) = history(cluster) else {
             return problem(
                 "no member has identified the cluster, so the archive was not compared with it",
@@ -53,6 +55,7 @@ async fn compare(url: &str, cluster: &Cluster, config: &Config) -> Result<String
                 .is_some_and(|id| id.starts_with(&history))
         });
         let last = own.max_by_key(|chain| chain["to"]["time_ms"].as_i64());
+
         match last.and_then(|chain| chain["to"]["revision"].as_i64()) {
             Some(end) if end < wanted && start.elapsed() < CATCH_UP => {
                 tokio::time::sleep(POLL).await
@@ -95,8 +98,10 @@ async fn status(url: &str) -> Result<Value, String> {
         .kill_on_drop(true)
         .output();
     let output = output.await.map_err(failed)?;
+
     let unread = |_| String::from_utf8_lossy(&output.stderr).trim().to_string();
     let status: Value = serde_json::from_slice(&output.stdout).map_err(unread)?;
+
     let problems = status["problems"].as_array().into_iter().flatten();
     match Vec::from_iter(problems.filter_map(Value::as_str)) {
         problems if problems.is_empty() => Ok(status),

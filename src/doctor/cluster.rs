@@ -171,10 +171,12 @@ impl MemberProbe {
         let endpoint = config.only(&self.endpoint).endpoint(&self.endpoint);
         let page = endpoint.http_get("/health", timeout).await.ok()?;
         let page: serde_json::Value = serde_json::from_slice(&page.body).ok()?;
+
         let reason = page["reason"]
             .as_str()
             .filter(|reason| !reason.is_empty())?;
         let reason = reason.replace(char::is_control, "?");
+
         self.problem = format!("its /health reports {reason}");
         self.unhealthy = Some(reason);
         Some(())
@@ -215,11 +217,15 @@ impl MemberProbe {
             Ok(client) => client,
             Err(error) => return self.failed(error),
         };
+
         match client.maintenance().status(StatusRequest {}).await {
             Ok(status) => self.status = Some(status),
             // The last connection error is more useful than the timeout.
             Err(kv_client::Error::DeadlineExceeded) => match client.problem() {
-                Some(problem) => (self.problem, self.cause) = (problem.cause, problem.known),
+                Some(problem) => {
+                    self.problem = problem.cause;
+                    self.cause = problem.known;
+                }
                 None => self.problem = "no answer in time".into(),
             },
             Err(error) => return self.failed(error),
@@ -231,8 +237,14 @@ impl MemberProbe {
         match error {
             // The message is left out, because the report shows the endpoint separately.
             kv_client::Error::Refused { rejection, .. } => match rejection {
-                Some(problem) => (self.problem, self.cause) = (problem.cause, problem.known),
-                None => (self.problem, self.silence) = (REFUSED.into(), Some(Silence::Refused)),
+                Some(problem) => {
+                    self.problem = problem.cause;
+                    self.cause = problem.known;
+                }
+                None => {
+                    self.problem = REFUSED.into();
+                    self.silence = Some(Silence::Refused);
+                }
             },
             error => {
                 self.problem = error.to_string();
@@ -250,11 +262,13 @@ impl MemberProbe {
             let date = page.headers.get("date").and_then(|date| date.to_str().ok());
             self.clock = date.and_then(ahead);
         }
+
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         self.metrics = endpoint.metrics(REQUEST_TIMEOUT).await.unwrap_or_default();
         if !self.is_kv() {
             self.certificate = endpoint.certificate(REQUEST_TIMEOUT).await;
         }
+
         // Before 3.6, etcd reports its quota only as a metric.
         if let Some(status) = self
             .status
@@ -339,14 +353,17 @@ impl Cluster {
             if node.is_unexplained() {
                 node.read_health(config).await;
             }
+
             node.is_distrusted = config.distrust(&node.endpoint).is_some();
             node.is_hidden = node.refuses() && node.is_distrusted;
+
             if measures && !node.is_silent() {
                 let endpoint = config.only(&node.endpoint).endpoint(&node.endpoint);
                 node.measure(endpoint).await;
             }
             node
         };
+
         let given = config.endpoints.iter();
         let given = given.map(|endpoint| ask(endpoint.clone(), false));
         let others = async {
@@ -364,6 +381,7 @@ impl Cluster {
             let others = join_all(others).await;
             (members, others)
         };
+
         let (mut nodes, (members, others)) = tokio::join!(join_all(given), others);
         nodes.extend(others);
         let mut cluster = Cluster {
@@ -390,9 +408,10 @@ impl Cluster {
             auth_enabled(config),
             heaviest(config),
         );
+
         cluster.read = Some(read.map_err(|error| error.to_string()));
-        (cluster.auth_enabled, cluster.heaviest) =
-            (auth_enabled.ok(), heaviest.unwrap_or_default());
+        cluster.auth_enabled = auth_enabled.ok();
+        cluster.heaviest = heaviest.unwrap_or_default();
         cluster
     }
 
@@ -404,6 +423,7 @@ impl Cluster {
                 _ => self.hashes(config).await,
             }
         };
+
         (
             self.hashes,
             self.peer_certificates,
@@ -413,13 +433,16 @@ impl Cluster {
             self.peer_certificates(config),
             self.find_unsupported_certificates(config)
         );
+
         let causes = self.nodes.iter().map(|node| self.find_cause(node, config));
         let causes = join_all(causes).await;
         for (node, cause) in self.nodes.iter_mut().zip(causes) {
             if let Some(cause) = cause {
-                (node.silence, node.problem) = (Some(cause), cause.text().into());
+                node.silence = Some(cause);
+                node.problem = cause.text().into();
             }
         }
+
         self.own_certificate =
             own_certificate(config).map(|(path, summary)| format!("{path}: {summary}"));
     }
@@ -430,12 +453,14 @@ impl Cluster {
         if !node.is_unexplained() {
             return None;
         }
+
         let plain = Target {
             address: Address::read(&node.endpoint).1,
             is_secure: false,
         };
         let connected = tokio::time::timeout(SAMPLE_INTERVAL, config.dialer.connect(&plain, false));
         connected.await.ok()?.ok()?;
+
         let from_peer = async {
             let url = Url::parse(self.owner(node)?.peer_urls.first()?).ok()?;
             let page = config
@@ -446,6 +471,7 @@ impl Cluster {
             if page.status == http::StatusCode::SERVICE_UNAVAILABLE {
                 return Some(Silence::NoData);
             }
+
             let ours = self
                 .alive()
                 .find_map(|(_, status)| status.header)?
@@ -453,6 +479,7 @@ impl Cluster {
             let theirs = page.headers.get("x-etcd-cluster-id")?;
             (*theirs != format!("{ours:x}")).then_some(Silence::OtherCluster)
         };
+
         from_peer.await.or(Some(Silence::NotServing))
     }
 
@@ -468,6 +495,7 @@ impl Cluster {
         let request = HashKvRequest {
             revision: revision.unwrap_or_default(),
         };
+
         let hash = async |node: &MemberProbe| {
             let client = client_of(&node.endpoint, config).await?;
             let maintenance = client.with_timeout(Some(HASH_TIMEOUT)).maintenance();
@@ -494,6 +522,7 @@ impl Cluster {
         if !self.members.iter().any(|member| self.is_cut_off(member)) {
             return Vec::new();
         }
+
         let inspected = self.members.iter().map(async |member| {
             let url = Url::parse(member.peer_urls.first()?).ok()?;
             let target = Some(url.target()).filter(|target| target.is_secure)?;
@@ -519,12 +548,14 @@ impl Cluster {
             let name = self.name(member.id);
             Some((format!("the peer certificate of {name}"), reason))
         });
+
         // If kv has rejected the user's certificate, no member answers, and the rule `tls` reports it.
         let own = own_certificate(config).filter(|_| self.alive().next().is_some());
         let own = own.and_then(|(path, summary)| {
             let reason = summary.objection?.text;
             Some((format!("the client certificate {path}"), reason))
         });
+
         join_all(peers)
             .await
             .into_iter()
@@ -611,6 +642,7 @@ impl Cluster {
             Some(leader) => format!("{} leads", self.name(leader)),
             None => "no leader".into(),
         };
+
         let endpoints = self.nodes.iter().map(|node| &node.endpoint[..]);
         match answering {
             0 => format!(
@@ -668,6 +700,7 @@ pub async fn peer_objection(dialer: &Dialer, urls: &[String]) -> Option<Option<S
     else {
         return Some(None);
     };
+
     let target = url.target();
     match tokio::time::timeout(REQUEST_TIMEOUT, dialer.inspect(&target))
         .await
@@ -696,6 +729,7 @@ async fn members(config: &Config) -> Vec<Member> {
         let client = client_of(endpoint, config).await?;
         client.cluster().list(request).await
     };
+
     let mut answers: FuturesUnordered<_> = config.endpoints.iter().map(list).collect();
     while let Some(answer) = answers.next().await {
         if let Ok(answer) = answer {
@@ -727,6 +761,7 @@ pub async fn probe(client: &Client, serializable: bool) -> kv_client::Result<()>
 /// Returns the latency of a linearizable read.
 async fn read(config: &Config) -> kv_client::Result<Duration> {
     let client = connect(config).await?;
+
     // Do not time the first read, because it also connects and logs in.
     probe(&client, true).await?;
     let start = Instant::now();
@@ -760,10 +795,12 @@ async fn heaviest(config: &Config) -> kv_client::Result<Option<(String, i64, i64
         };
         client.kv().range(request).await.map(|answer| answer.count)
     };
+
     let all = count("").await?;
     if all < MIN_KEYS_TO_COUNT {
         return Ok(None);
     }
+
     let mut found = None;
     loop {
         let above = found
@@ -775,6 +812,7 @@ async fn heaviest(config: &Config) -> kv_client::Result<Option<(String, i64, i64
         let prefixes = prefixes
             .filter(|word| word.ends_with('/'))
             .take(MAX_PREFIXES_PER_LEVEL);
+
         let mut next = None;
         for prefix in prefixes {
             let keys = count(&prefix).await?;
@@ -783,6 +821,7 @@ async fn heaviest(config: &Config) -> kv_client::Result<Option<(String, i64, i64
                 break;
             }
         }
+
         match next {
             Some(next) => found = Some(next),
             None => return Ok(found),

@@ -25,6 +25,7 @@ pub async fn explain(failure: Failure, config: Config) -> Failure {
     let Some(cause) = failure.cause else {
         return failure;
     };
+
     if matches!(cause, Cause::Tls(cause) if cause.is_remote())
         && let Some((path, certificate)) = own_certificate(&config)
     {
@@ -32,9 +33,11 @@ pub async fn explain(failure: Failure, config: Config) -> Failure {
         let cause = certificate.objection.and_then(|objection| objection.cause);
         return failure.with_diagnostics(diagnostics.with_cause(cause.map(Cause::Tls)));
     }
+
     if !failure.diagnostics.text.is_empty() {
         return failure;
     }
+
     // A raised `--command-timeout` shows that this cluster is slow or distant.
     let timeout = TIMEOUT.max(config.request_timeout.unwrap_or_default() / 5);
     let config = Config {
@@ -72,11 +75,14 @@ async fn ask(cause: Cause, config: &Config) -> Option<Diagnostics> {
 /// Reports each member's database size, and whether there is enough space again.
 fn space(cluster: &Cluster) -> Diagnostics {
     let used = cluster.alive().map(|(node, status)| {
-        let (used, all) = (size(status.db_size_in_use), size(status.db_size));
-        let (name, quota) = (cluster.name_of(node), size(status.db_size_quota));
+        let used = size(status.db_size_in_use);
+        let all = size(status.db_size);
+        let name = cluster.name_of(node);
+        let quota = size(status.db_size_quota);
         format!("{name} uses {used} of its {all} on disk; the quota is {quota}")
     });
     let mut text = Vec::from_iter(used).join("\n");
+
     let has_space = |(_, status): (_, &StatusResponse)| {
         status.db_size_quota > 0 && status.db_size < status.db_size_quota / 10 * 9
     };
@@ -139,6 +145,7 @@ fn members(cluster: &Cluster) -> Diagnostics {
         };
         format!("{} ({id:x}) {role}", cluster.name_of(node))
     });
+
     let listed = cluster.members.iter();
     let absent = listed
         .filter(|member| !cluster.answers(member))
@@ -152,11 +159,13 @@ fn members(cluster: &Cluster) -> Diagnostics {
             };
             format!("{name} ({:x}) {state}", member.id)
         });
+
     // If no server returned the member list, report the endpoints that do not respond instead of the members.
     let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
     let silent = silent.filter(|_| cluster.members.is_empty());
     let cause = silent.clone().find_map(|node| node.cause);
     let silent = silent.map(|node| format!("{} does not respond: {}", node.endpoint, node.problem));
+
     Diagnostics::new(Vec::from_iter(alive.chain(absent).chain(silent)).join("\n")).with_cause(cause)
 }
 
@@ -165,18 +174,18 @@ async fn permissions(client: &Client, config: &Config) -> kv_client::Result<Diag
     let Some(name) = config.user.clone() else {
         return Ok(Diagnostics::default());
     };
+
     let request = AuthUserGetRequest { name: name.clone() };
     let roles = client.auth().user_get(request).await?.roles;
+
     let mut lines = Vec::new();
     for role in &roles {
         let request = AuthRoleGetRequest { role: role.clone() };
         let permissions = client.auth().role_get(request).await?.perm;
         let permissions = permissions.iter().map(|permission| {
             let kind = permission.perm_type().as_str_name().to_lowercase();
-            let (key, end) = (
-                permission.key.escape_ascii(),
-                permission.range_end.escape_ascii(),
-            );
+            let key = permission.key.escape_ascii();
+            let end = permission.range_end.escape_ascii();
             if permission.range_end.is_empty() {
                 format!("{kind} {key}")
             } else {
@@ -186,9 +195,11 @@ async fn permissions(client: &Client, config: &Config) -> kv_client::Result<Diag
         let permissions = Vec::from_iter(permissions).join(", ");
         lines.push(format!("User {name} has the role {role}: {permissions}"));
     }
+
     if roles.is_empty() {
         lines.push(format!("User {name} has no role"));
     }
+
     let diagnostics = Diagnostics::new(lines.join("\n")).with("NAME", &name);
     Ok(match &roles[..] {
         [role] => diagnostics.with("ROLE", role),

@@ -32,6 +32,7 @@ impl Load {
             "kv_client_work_seconds_total",
             "kv_client_wait_seconds_total",
         ];
+
         let mut sums = BTreeMap::<_, ([f64; 4], f64)>::new();
         // Without the first sample, the totals since the start would look like those of one second.
         for node in nodes
@@ -45,11 +46,13 @@ impl Load {
                     sums.entry(labels).or_default().0[at] += more / SAMPLE_INTERVAL.as_secs_f64();
                 }
             }
+
             for (labels, bytes) in node.metrics.by_labels("kv_client_memory_bytes", LABELS) {
                 sums.entry(labels).or_default().1 += bytes;
             }
         }
         sums.retain(|_, sum| *sum != Default::default());
+
         let mut loads = Vec::new();
         for ([client, priority], ([calls, rejected, work, waiting], memory)) in sums {
             loads.push(Load {
@@ -62,6 +65,7 @@ impl Load {
                 memory,
             });
         }
+
         loads.sort_by(|a, b| b.work.total_cmp(&a.work));
         loads
     }

@@ -30,6 +30,7 @@ fn reasons(cluster: &Cluster, nodes: &[&MemberProbe]) -> String {
         };
         reasons.entry(&node.problem).or_default().push(label);
     }
+
     let lines = reasons.iter();
     let lines = lines.map(|(problem, labels)| format!("{}: {problem}", list(labels)));
     Vec::from_iter(lines).join("\n")
@@ -46,6 +47,7 @@ pub(crate) fn tls(cluster: &Cluster) -> Vec<Finding> {
             None => causes.push((cause, vec![node])),
         }
     }
+
     let report = |(cause, nodes): (tls::Cause, Vec<&MemberProbe>)| {
         let mut evidence = reasons(cluster, &nodes);
         let own = cluster.own_certificate.as_ref();
@@ -65,6 +67,7 @@ pub(crate) fn unreachable(cluster: &Cluster) -> Vec<Finding> {
     for node in silent {
         by_cause.entry(node.silence).or_default().push(node);
     }
+
     let report = |nodes: Vec<&MemberProbe>| {
         let fix = fix_of_silence(nodes[0]);
         let problem = match &Vec::from_iter(nodes.iter().map(|node| cluster.name_of(node)))[..] {
@@ -157,17 +160,18 @@ pub(crate) fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
         )
     });
     let mut findings: Vec<Finding> = invalid.collect();
+
     let mut issuers: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for (id, certificate) in certificates.clone() {
         let members = issuers.entry(&certificate.issuer).or_default();
         members.push(cluster.name(*id));
     }
+
     // Report different issuers, unless all certificates are self-signed, as with --peer-auto-tls.
-    if issuers.len() > 1
-        && !certificates
-            .clone()
-            .all(|(_, certificate)| certificate.is_self_signed)
-    {
+    let all_self_signed = certificates
+        .clone()
+        .all(|(_, certificate)| certificate.is_self_signed);
+    if issuers.len() > 1 && !all_self_signed {
         let lines = issuers.iter();
         let lines = lines.map(|(issuer, members)| format!("{}: issued by {issuer}", list(members)));
         findings.push(finding(
@@ -243,6 +247,7 @@ pub(crate) fn local_address(cluster: &Cluster) -> Vec<Finding> {
     if other.is_empty() {
         return Vec::new();
     }
+
     let report = |member: &&Member| {
         finding(
             Level::Risk,
@@ -314,6 +319,7 @@ pub(crate) fn open_peer_port(cluster: &Cluster) -> Vec<Finding> {
             cluster.auth_enabled == Some(true) || ports.get("client") == Some(&1.0);
         guards_clients && ports.get("peer") == Some(&0.0)
     };
+
     let names = Vec::from_iter(
         cluster
             .running()
@@ -341,6 +347,7 @@ pub(crate) fn certificate(cluster: &Cluster) -> Vec<Finding> {
             ..1.0 => (Level::Broken, "expires today".to_string()),
             _ => (Level::Risk, format!("expires in {days:.0} days")),
         };
+
         (days < CERTIFICATE_DAYS).then(|| {
             finding(
                 level,
@@ -363,6 +370,7 @@ pub(crate) fn client_certificate(cluster: &Cluster) -> Vec<Finding> {
             .iter()
             .map(|(name, days)| format!("{name}: {days:.1} days left")),
     );
+
     let fix = "Issue a new one. A member forgets the old one when the client connects to it with the new one.";
     let found = finding(
         Level::Risk,

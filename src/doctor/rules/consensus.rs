@@ -42,6 +42,7 @@ pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
     if has_quorum(cluster) {
         return Vec::new();
     }
+
     let (alive, all, needed) = quorum(cluster);
     let down = cluster.voters().filter(|member| !cluster.answers(member));
     let down: Vec<String> = down.map(|member| cluster.name(member.id)).collect();
@@ -57,15 +58,14 @@ pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
             format!("no answer from {}", list(&down)),
         ),
     };
+
     let mut fix =
         "Start the members that are down, or repair the network. That loses no write.".to_string();
     let voters = cluster
         .running()
         .filter(|node| !node.status.as_ref().is_some_and(|status| status.is_learner));
-    if let Some((revision, node)) = voters
-        .filter_map(|node| Some((node.revision()?, node)))
-        .max_by_key(|pair| pair.0)
-    {
+    let revisions = voters.filter_map(|node| Some((node.revision()?, node)));
+    if let Some((revision, node)) = revisions.max_by_key(|(revision, _)| *revision) {
         let name = cluster.name_of(node);
         let more_flags = if cluster.runs_kv() {
             " --raise-revision"
@@ -79,13 +79,15 @@ pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
              Restore a backup only if no member is left: that loses all writes since the backup."
         );
     }
+
     fix += "\nAll steps:  docs/guides/members.md#recover-from-a-lost-quorum";
     vec![finding(Level::Broken, problem, evidence, fix)]
 }
 
 pub(crate) fn no_redundancy(cluster: &Cluster) -> Vec<Finding> {
     let (alive, all, needed) = quorum(cluster);
-    if all < 3 || alive != needed || alive == all {
+    let has_lost_redundancy = all >= 3 && alive == needed && alive != all;
+    if !has_lost_redundancy {
         return Vec::new();
     }
     vec![finding(
@@ -124,6 +126,7 @@ pub(crate) fn leaders_differ(cluster: &Cluster) -> Vec<Finding> {
     if leaders.len() < 2 {
         return Vec::new();
     }
+
     let names: Vec<String> = leaders.iter().map(|id| cluster.name(*id)).collect();
     vec![finding(
         Level::Risk,
@@ -146,16 +149,14 @@ pub(crate) fn clusters_differ(cluster: &Cluster) -> Vec<Finding> {
             groups.entry(key).or_default().push(member);
         }
     }
+
     let ids = BTreeSet::from_iter(groups.keys().map(|(id, _)| id));
-    if ids.len() < 2
-        && groups
-            .keys()
-            .flat_map(|(_, incarnation)| incarnation)
-            .count()
-            < 2
-    {
+    let incarnations = groups.keys().flat_map(|(_, incarnation)| incarnation);
+    let is_one_cluster = ids.len() < 2 && incarnations.count() < 2;
+    if is_one_cluster {
         return Vec::new();
     }
+
     let lines = groups.iter().zip(1..).map(|(((id, _), members), number)| {
         format!("cluster {number}, ID {id:x}: {}", list(members))
     });
@@ -176,6 +177,7 @@ pub(crate) fn no_agreement(cluster: &Cluster) -> Vec<Finding> {
     if cluster.alive().next().is_none() || !has_quorum(cluster) {
         return Vec::new();
     }
+
     vec![finding(
         Level::Broken,
         "Linearizable reads fail",
@@ -194,6 +196,7 @@ pub(crate) fn slow_agreement(cluster: &Cluster) -> Vec<Finding> {
     if took < SLOW_READ {
         return Vec::new();
     }
+
     vec![finding(
         Level::Risk,
         "Linearizable reads are slow",
@@ -208,6 +211,7 @@ pub(crate) fn elections(cluster: &Cluster) -> Vec<Finding> {
         let changes = node.metrics.get("etcd_server_leader_changes_seen_total")?;
         let up = age(node.metrics.get("process_start_time_seconds")?);
         let hours = (up.as_secs_f64() / 3600.0).max(1.0);
+
         (changes / hours > CHANGES_PER_HOUR).then(|| {
             finding(
                 Level::Risk,

@@ -80,6 +80,7 @@ fn forecast(cluster: &Cluster) -> String {
             .find(|node| node.id() == Some(alarm.member_id))?;
         u64::try_from(node.metrics.get("kv_quota_recovery_seconds")? as i64).ok()
     });
+
     match Option::<Vec<u64>>::from_iter(times) {
         None => "The cluster will not recover by itself.".into(),
         Some(times) if times.contains(&0) => {
@@ -121,6 +122,7 @@ pub(crate) fn damaged(cluster: &Cluster) -> Vec<Finding> {
             let fix = "Follow this guide:  docs/guides/damage.md";
             return Some(finding(Level::Broken, problem, error, fix));
         }
+
         let since = age(node.metrics.get("kv_damage_repaired_timestamp_seconds")?);
         (since < Duration::from_secs(24 * 3600)).then(|| {
             finding(
@@ -159,6 +161,7 @@ pub(crate) fn migration(cluster: &Cluster) -> Vec<Finding> {
              disarm the alarm: the other cluster would lack the writes to this one.",
         ),
     };
+
     let evidence = "alarm CORRUPT, raised by kv adopt follow; the data is not damaged";
     vec![finding(Level::Broken, problem, evidence, fix)]
 }
@@ -169,6 +172,7 @@ pub(crate) fn data_differs(cluster: &Cluster) -> Vec<Finding> {
     let hashes: Vec<(u64, &HashKvResponse)> = hashes
         .filter_map(|(id, hash)| Some((*id, hash.as_ref().ok()?)))
         .collect();
+
     // Hashes are comparable only after the same compaction, and members do not all compact at the same moment.
     let compactions: BTreeSet<i64> = hashes
         .iter()
@@ -176,6 +180,7 @@ pub(crate) fn data_differs(cluster: &Cluster) -> Vec<Finding> {
         .collect();
     let clusters = cluster.alive().filter_map(|(_, status)| status.header);
     let clusters: BTreeSet<u64> = clusters.map(|header| header.cluster_id).collect();
+
     let agree = |hash: u32| {
         hashes
             .iter()
@@ -187,9 +192,12 @@ pub(crate) fn data_differs(cluster: &Cluster) -> Vec<Finding> {
         .map(|(_, response)| agree(response.hash))
         .max();
     let most = most.unwrap_or_default();
-    if compactions.len() != 1 || clusters.len() != 1 || most == hashes.len() {
+    let are_comparable = compactions.len() == 1 && clusters.len() == 1;
+    let all_agree = most == hashes.len();
+    if !are_comparable || all_agree {
         return Vec::new();
     }
+
     let lines = hashes.iter().map(|(id, response)| {
         let name = cluster.name(*id);
         format!(
@@ -197,6 +205,7 @@ pub(crate) fn data_differs(cluster: &Cluster) -> Vec<Finding> {
             response.hash, response.hash_revision
         )
     });
+
     let wrong = hashes
         .iter()
         .filter(|(_, response)| agree(response.hash) < most);
@@ -213,13 +222,15 @@ pub(crate) fn data_differs(cluster: &Cluster) -> Vec<Finding> {
              To read from one member:  kv get KEY --consistency=s --endpoints=URL",
         )
     };
+
     let evidence = Vec::from_iter(lines).join("\n");
     let fix = format!("{fix}\n{}", replacement(cluster));
     vec![finding(Level::Broken, problem, evidence, fix)]
 }
 
 pub(crate) fn not_compared(cluster: &Cluster) -> Vec<Finding> {
-    let (mut lines, mut all_denied) = (Vec::new(), true);
+    let mut lines = Vec::new();
+    let mut all_denied = true;
     for (id, hash) in &cluster.hashes {
         if let Err(HashError::Denied(error) | HashError::Other(error)) = hash {
             lines.push(format!("{}: {error}", cluster.name(*id)));
@@ -229,10 +240,12 @@ pub(crate) fn not_compared(cluster: &Cluster) -> Vec<Finding> {
     if lines.is_empty() {
         return Vec::new();
     }
+
     let distrusted = cluster.alive().filter(|(node, _)| node.is_distrusted);
     let distrusted: Vec<u64> = distrusted.filter_map(|(node, _)| node.id()).collect();
     let mut hashes = cluster.hashes.iter();
     let is_withheld = hashes.all(|(id, hash)| hash.is_ok() || distrusted.contains(id));
+
     vec![finding(
         Level::Note,
         "It is unknown whether all members have the same data",
@@ -249,10 +262,12 @@ pub(crate) fn not_compared(cluster: &Cluster) -> Vec<Finding> {
 
 pub(crate) fn nearly_full(cluster: &Cluster) -> Vec<Finding> {
     each(cluster, |_, status, name| {
-        let (used, quota) = (status.db_size_in_use.max(0), status.db_size_quota);
+        let used = status.db_size_in_use.max(0);
+        let quota = status.db_size_quota;
         let near = quota > 0 && used > quota / 5 * 4;
         near.then(|| {
-            let (used, quota) = (human_size(used as u64), human_size(quota as u64));
+            let used = human_size(used as u64);
+            let quota = human_size(quota as u64);
             finding(
                 Level::Risk,
                 format!("The database of {name} is nearly full; at its quota, writes fail"),
@@ -274,6 +289,7 @@ pub(crate) fn quota_recovery(cluster: &Cluster) -> Vec<Finding> {
         let taken: Vec<String> = taken
             .map(|(action, count)| format!("{action} {count}"))
             .collect();
+
         (!taken.is_empty()).then(|| {
             finding(
                 Level::Note,
@@ -292,7 +308,8 @@ pub(crate) fn unused_space(cluster: &Cluster) -> Vec<Finding> {
         let unused = status.db_size - status.db_size_in_use;
         let much = unused > UNUSED_BYTES && unused > status.db_size / 2;
         much.then(|| {
-            let (unused, all) = (unused as u64, status.db_size as u64);
+            let unused = unused as u64;
+            let all = status.db_size as u64;
             finding(
                 Level::Note,
                 format!("The database of {name} has much unused space"),
@@ -311,18 +328,23 @@ pub(crate) fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
         let last = node.metrics.get("etcd_debugging_mvcc_db_compaction_last");
         let compacted = node.metrics.get("etcd_debugging_mvcc_compact_revision")?;
         let kept = revision - compacted.max(0.0) as i64;
+
         let is_half_full = status.db_size_quota > 0 && status.db_size_in_use > status.db_size_quota / 2;
         let is_much = kept > REVISIONS_KEPT || is_half_full;
         let last = last.unwrap_or_default();
         let is_first = last == 0.0 && compacted <= 0.0;
+
         // A compaction is overdue after a day. A restarted member has forgotten its last compaction, so count from its
         // start.
         let start = node.metrics.get("process_start_time_seconds").unwrap_or_default();
         let since = age(last.max(start));
         let is_late = kept > REVISIONS_KEPT && last.max(start) > 0.0 && since > LONGEST_INTERVAL;
-        let evidence = if is_first { format!("{revision} revisions, and no compaction")
-} else { format!("{kept} revisions, and no compaction for {}", rounded_duration(since))
-};
+
+        let evidence = if is_first {
+            format!("{revision} revisions, and no compaction")
+        } else {
+            format!("{kept} revisions, and no compaction for {}", rounded_duration(since))
+        };
         (is_much && is_first || is_late).then(|| {
             finding(
                 Level::Risk,
@@ -343,12 +365,11 @@ pub(crate) fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
 pub(crate) fn disk_full(cluster: &Cluster) -> Vec<Finding> {
     const FREE_BYTES_LOW: f64 = (1u64 << 30) as f64;
     let report = |node: &MemberProbe| {
-        let (name, free) = (
-            cluster.name_of(node),
-            node.metrics.get("kv_disk_free_bytes")?,
-        );
+        let name = cluster.name_of(node);
+        let free = node.metrics.get("kv_disk_free_bytes")?;
         let is_full = node.status.as_ref().is_some_and(has_full_disk);
         let level = if is_full { Level::Broken } else { Level::Risk };
+
         (is_full || free < FREE_BYTES_LOW).then(|| {
             finding(
                 level,

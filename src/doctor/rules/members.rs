@@ -86,6 +86,7 @@ pub(crate) fn learner(cluster: &Cluster) -> Vec<Finding> {
         } else {
             format!("{promote} {}", member.name)
         };
+
         finding(
             Level::Note,
             format!("{} is a learner: it has no vote", cluster.name(member.id)),
@@ -111,6 +112,7 @@ pub(crate) fn versions_differ(cluster: &Cluster) -> Vec<Finding> {
     if versions.len() < 2 {
         return Vec::new();
     }
+
     vec![finding(
         Level::Note,
         "The members run different versions",
@@ -149,6 +151,7 @@ pub(crate) fn recent_restarts(cluster: &Cluster) -> Vec<Finding> {
     if young.is_empty() || old.is_empty() {
         return Vec::new();
     }
+
     let since = young
         .iter()
         .map(|(name, age)| format!("{name} {} ago", rounded_duration(*age)));

@@ -137,10 +137,12 @@ pub fn examine(cluster: &Cluster) -> Vec<(&'static str, Finding)> {
         findings.map(move |finding| (*name, finding))
     });
     let mut found: Vec<_> = found.collect();
+
     // The other rules assume one cluster. Their advice could delete the only copy of some writes.
     if let Some(("clusters-differ", _)) = found.first() {
         found.truncate(1);
     }
+
     found.sort_by_key(|(_, finding)| finding.level);
     found
 }

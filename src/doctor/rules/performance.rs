@@ -21,6 +21,7 @@ fn slow(cluster: &Cluster, metric: &str, limit: f64, what: &str, fix: &str) -> V
         let count = count.unwrap_or_default();
         let recent = |share| node.metrics.quantile(metric, share, &node.before);
         let ever = |share| node.metrics.quantile(metric, share, &Default::default());
+
         // Very slow operations produce few samples. If there are too few for the 99th percentile, use the median.
         let (value, share, is_now) = match (recent(0.99), recent(0.5)) {
             (Some(value), _) => (value, "p99", true),
@@ -29,12 +30,14 @@ fn slow(cluster: &Cluster, metric: &str, limit: f64, what: &str, fix: &str) -> V
             _ if count >= MIN_SAMPLES_FOR_MEDIAN => (ever(0.5)?, "median", false),
             _ => return None,
         };
+
         let when = if is_now {
             "in the last second".to_string()
         } else {
             let start = node.metrics.get("process_start_time_seconds")?;
             format!("since its start {} ago", rounded_duration(age(start)))
         };
+
         (value > limit).then(|| {
             finding(
                 Level::Risk,
@@ -151,6 +154,7 @@ pub(crate) fn client_rejected(cluster: &Cluster) -> Vec<Finding> {
         let loads = Load::on([node]).into_iter();
         let load = loads.max_by(|a, b| a.rejected.total_cmp(&b.rejected))?;
         let held = human_size(load.memory as u64);
+
         (load.rejected > 0.0).then(|| {
             finding(
                 Level::Risk,
@@ -167,18 +171,22 @@ pub(crate) fn noisy_client(cluster: &Cluster) -> Vec<Finding> {
     // Below these averages, the member is nearly idle: a quarter of a thread, and a tenth of a waiting call.
     const MIN_WORK: f64 = 0.25;
     const MIN_WAITING: f64 = 0.1;
+
     each(cluster, |node, _, name| {
         let loads = Load::on([node]);
         let all = |part: fn(&Load) -> f64| loads.iter().map(part).sum::<f64>();
-        let (work, memory) = (all(|load| load.work), all(|load| load.memory));
+        let work = all(|load| load.work);
+        let memory = all(|load| load.memory);
         let others_waiting = |load: &Load| all(|load| load.waiting) - load.waiting;
         let min_memory = node.metrics.get("kv_memory_limit_bytes")? / 8.0;
+
         let noisy = loads.iter().find(|load| {
             let takes_most =
                 load.work > MIN_WORK.max(work / 2.0) || load.memory > min_memory.max(memory / 2.0);
             let can_be_lowered = load.priority != "low" && load.client != "local";
             takes_most && can_be_lowered && others_waiting(load) > MIN_WAITING
         })?;
+
         let client = &noisy.client;
         let fix = if client.starts_with("user:") || client.starts_with("cert:") {
             format!("To serve other clients first, start all members with --priority={client}=low")
@@ -194,6 +202,7 @@ pub(crate) fn noisy_client(cluster: &Cluster) -> Vec<Finding> {
             human_size(noisy.memory as u64),
             others_waiting(noisy),
         );
+
         let problem = format!("{client} takes most of {name}, and other clients wait");
         Some(finding(Level::Note, problem, evidence, fix))
     })
