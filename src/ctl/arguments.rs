@@ -15,6 +15,7 @@ pub(crate) fn check(line: &Line<'_>) -> Result<(), Failure> {
     if definition::arity(line.command()).contains(&line.words.len()) {
         return Ok(());
     }
+
     let name = definition::names(&line.path[1..]);
     let too_few = are_missing(line);
     let message = match name.as_str() {

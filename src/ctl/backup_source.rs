@@ -30,7 +30,9 @@ pub(crate) async fn choose(context: &mut Context) -> Result<String, Failure> {
         .endpoints
         .iter()
         .map(|endpoint| probe(endpoint, &config));
-    let (mut candidates, mut errors, mut cause) = (Vec::new(), String::new(), None);
+    let mut candidates = Vec::new();
+    let mut errors = String::new();
+    let mut cause = None;
     for (endpoint, probed) in config.endpoints.iter().zip(join_all(probes).await) {
         match probed {
             Ok(candidate) => candidates.push(candidate),
@@ -40,6 +42,7 @@ pub(crate) async fn choose(context: &mut Context) -> Result<String, Failure> {
             }
         }
     }
+
     let headers = candidates
         .iter()
         .filter_map(|candidate| candidate.status.header);
@@ -49,6 +52,7 @@ pub(crate) async fn choose(context: &mut Context) -> Result<String, Failure> {
             "the endpoints belong to different clusters; pass those of one cluster in --endpoints",
         ));
     }
+
     let Some(best) = best(candidates) else {
         let text = format!("no endpoint is a voting member that responds{errors}");
         let failure = Failure::caused(cause, text);
@@ -88,6 +92,7 @@ async fn probe(endpoint: &str, config: &Config) -> kv_client::Result<Candidate> 
         ..config.only(endpoint)
     };
     let client = Client::connect(config).await?;
+
     let status = client.maintenance().status(StatusRequest {}).await?;
     // Skip the linearizable read if there is no leader: it would only wait for its timeout.
     let is_current = status.leader != 0 && kv_doctor::probe(&client, false).await.is_ok();

@@ -40,12 +40,14 @@ pub fn live(voice: Voice, what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
     let (Ok(config), false) = (config, globals.needs_password()) else {
         return Vec::new();
     };
+
     // `ETCDCTL_COMMAND_TIMEOUT` overrides the default timeouts for completion.
     let timeout = match std::env::var_os("ETCDCTL_COMMAND_TIMEOUT") {
         Some(_) => globals.command_timeout,
         None if config.user.is_some() => TIMEOUT_WITH_LOGIN,
         None => TIMEOUT,
     };
+
     let query = Query {
         voice,
         what,

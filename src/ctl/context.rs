@@ -115,6 +115,7 @@ impl Context {
                 kv_cmdline::remark(line);
             }
         }
+
         let format = Format::parse(&globals.write_out, self.voice)?;
         let mut config = globals.config(&self.typed)?;
         kv_cmdline::warn_of_ignored_setting(self.voice, &config);
@@ -127,9 +128,11 @@ impl Context {
                 SERVER_START_TIMEOUT
             });
         }
+
         if globals.needs_password() {
             config.password = Some(self.reporter().ask_password("Password: ")?);
         }
+
         Ok(Settings {
             globals,
             config,
@@ -154,26 +157,30 @@ impl Context {
     /// Returns the client configuration. With `--discovery-srv`, the endpoints come from DNS.
     pub(crate) async fn client_config(&mut self) -> Result<Config, Failure> {
         let settings = self.settings()?.clone();
-        let (globals, mut config) = (settings.globals, settings.config);
+        let globals = settings.globals;
+        let mut config = settings.config;
         if !globals.discovery_srv.is_empty() {
-            let (domain, name) = (&globals.discovery_srv, &globals.discovery_srv_name);
-            let (found, left) =
+            let domain = &globals.discovery_srv;
+            let name = &globals.discovery_srv_name;
+            let (found, ignored) =
                 kv_client::discover(domain, name, globals.insecure_discovery).await?;
-            for url in left {
+            for url in ignored {
                 kv_cmdline::remark(format_args!(
                     "ignoring discovered insecure endpoint {url:?}"
                 ));
             }
+
+            let logs_in_at_default = config.user.is_some() && !self.is_set("endpoints");
             if !found.is_empty() {
                 config.endpoints = found;
-            } else if self.voice == Voice::Own && config.user.is_some() && !self.is_set("endpoints")
-            {
+            } else if self.voice == Voice::Own && logs_in_at_default {
                 // Do not fall back to the default endpoint: it would receive the password, and any local user can
                 // listen there.
                 return Err(Failure::error(format!(
                     "the SRV records of {domain} name no usable endpoint; check them, or use --endpoints"
                 )));
             }
+
             // Store the discovered endpoints, because `config_of` uses them to decide which members may receive the
             // password or token.
             if let (Voice::Own, Some(settings)) = (self.voice, &mut self.settings) {
@@ -218,6 +225,7 @@ impl Context {
             config.endpoints = vec![endpoint.to_string()];
             return Ok(config);
         }
+
         if let Some(reason) = config.distrust(endpoint) {
             kv_cmdline::remark(format_args!(
                 "Warning: {endpoint:?} gets no password or token: {reason}."
@@ -252,15 +260,14 @@ impl Context {
             // Turn an environment variable that selects the cluster into a flag. It may be set for this command only,
             // and a suggested command without it would change another cluster.
             let variable = self.variable(&variable_name(name));
+            let selects_cluster =
+                matches!(*name, "endpoints" | "discovery-srv" | "discovery-srv-name");
             let value = match self.typed.get(*name) {
                 Some(values) => values.join(OsStr::new(",")).into_vec(),
-                None if matches!(*name, "endpoints" | "discovery-srv" | "discovery-srv-name")
-                    && !variable.is_empty() =>
-                {
-                    variable.into()
-                }
+                None if selects_cluster && !variable.is_empty() => variable.into(),
                 None => continue,
             };
+
             let mut parts = value.split(|byte| *name == "user" && *byte == b':');
             let value = quote_bytes_for_shell(parts.next().unwrap_or_default());
             text += &format!(" --{name}={value}");

@@ -156,6 +156,7 @@ impl Globals {
         if endpoint_group {
             known.insert("cluster".to_string(), Kind::Bool);
         }
+
         let mut line = Line::new(vec![&command]);
         line.flags = merge(&known, typed, env, voice)?;
         line.flags.remove("cluster");
@@ -164,6 +165,7 @@ impl Globals {
             // An explicitly empty list does not fall back to the default.
             globals.endpoints.clear();
         }
+
         let mut flags = definition::flags(&line.path);
         flags.sort_by_key(|flag| flag.get_long());
         globals.variables = Vec::from_iter(flags.iter().map(|flag| assignment(flag, &line.flags)));
@@ -179,6 +181,7 @@ impl Globals {
             .endpoints
             .iter()
             .map(|endpoint| endpoint.trim().to_string());
+
         Ok(kv_client::Config {
             endpoints: endpoints.filter(|endpoint| !endpoint.is_empty()).collect(),
             dial_timeout: self.dial_timeout,
@@ -220,6 +223,7 @@ impl Globals {
                 )));
             }
         }
+
         let options = tls::Options {
             skip_verify: self.insecure_skip_tls_verify,
             cluster_key: tls::Issuance::for_command(&self.cluster_key_file, !self.user.is_empty()),
@@ -231,8 +235,8 @@ impl Globals {
             },
             ..tls::Options::from_files(&self.cert, &self.key, &self.cacert)
         };
-        let (dialer, asks) = Dialer::of_user(options).map_err(Failure::args)?;
-        Ok((dialer, asks || !self.insecure_transport))
+        let (dialer, needs_tls) = Dialer::of_user(options).map_err(Failure::args)?;
+        Ok((dialer, needs_tls || !self.insecure_transport))
     }
 }
 
@@ -273,6 +277,7 @@ fn merge(
 ) -> Result<GivenFlags, Failure> {
     let mut merged: GivenFlags = typed.clone();
     merged.retain(|name, _| known.contains_key(name));
+
     let mut variables = Vec::new();
     for (name, kind) in known {
         let variable = variable_name(name);
@@ -287,6 +292,7 @@ fn merge(
             if value.is_empty() {
                 continue;
             }
+
             match kind.values(value.as_ref()) {
                 Ok(values) => drop(merged.insert(name.clone(), values)),
                 Err(error) => {
@@ -298,6 +304,7 @@ fn merge(
         }
         variables.push(variable);
     }
+
     let unknown = env.iter().filter(|(name, _)| {
         name.starts_with("ETCDCTL_")
             && !variables.contains(name)

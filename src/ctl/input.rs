@@ -15,6 +15,7 @@ pub(crate) fn confirm(question: &str, input: &mut impl BufRead) -> Result<(), Fa
     if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
         return Ok(());
     }
+
     // The answer is no error, but the exit code must still stop a chain of commands.
     kv_cmdline::remark("Nothing was changed.");
     Err(Failure::reported(Exit::Error))

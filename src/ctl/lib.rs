@@ -125,6 +125,7 @@ pub fn program(voice: Voice) -> clap::Command {
     if voice == Voice::Etcd {
         return Ctl::command();
     }
+
     // The help lists the aliases of whole commands first, then those of subcommands.
     let mut aliases = ALIASES.to_vec();
     aliases.sort_by_key(|&(_, command, group)| (command.contains(' '), group as usize));
@@ -170,11 +171,13 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     if v2::is_selected(std::env::var("ETCDCTL_API").ok().as_deref())? {
         return v2::run(args);
     }
+
     let root = program(voice);
     let line = parse::parse(&root, &expand_alias(&root, args)).map_err(|failure| {
         let advice = v2::advice(args).unwrap_or_default() + &failure.advice;
         failure.with_advice(advice)
     })?;
+
     let mut outcome = run_command(voice, &line);
     if let (Voice::Own, Err(failure)) = (voice, &mut outcome)
         && failure.exit == Exit::BadArgs
@@ -193,11 +196,10 @@ fn run_command(voice: Voice, line: &parse::Line<'_>) -> Result<(), Failure> {
     if let Command::Shell(shell) = command {
         return shell.run(&mut context, line);
     }
+
     driver::block_on(async {
-        match (
-            command.run_async(&mut context).await,
-            context.known_settings(),
-        ) {
+        let outcome = command.run_async(&mut context).await;
+        match (outcome, context.known_settings()) {
             (Err(failure), Some(settings)) if voice == Voice::Own => {
                 Err(kv_doctor::explain(failure, settings.config.clone()).await)
             }

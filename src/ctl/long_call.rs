@@ -76,6 +76,7 @@ impl Series {
         call: impl AsyncFnOnce(Client) -> kv_client::Result<T>,
     ) -> Result<Outcome<T>, Failure> {
         let (client, before) = prepare(&context.client_of(endpoint).await?, context).await;
+
         self.started += 1;
         let mut doing = format!(
             "{} {endpoint} ({}/{})",
@@ -84,11 +85,13 @@ impl Series {
         if let Some(status) = &before {
             doing = format!("{doing}, {}", size(status.db_size_in_use));
         }
+
         let bar = progress::estimate(context.voice, doing, self.previous);
         let start = Instant::now();
         let result = call(client).await;
         let took = start.elapsed();
         bar.finish_and_clear();
+
         if result.is_ok() {
             self.previous = took;
         }

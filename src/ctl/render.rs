@@ -298,7 +298,8 @@ fn escape_binary(bytes: &[u8]) -> String {
     if bytes.len() <= MAX_ESCAPED_BYTES {
         return bytes.escape_ascii().to_string();
     }
-    let (kind, size) = (kv_decode::kind(bytes), human_size(bytes.len() as u64));
+    let kind = kv_decode::kind(bytes);
+    let size = human_size(bytes.len() as u64);
     format!("({kind}, {size}; to show it, use --decode=auto or --hex)")
 }
 

@@ -123,6 +123,7 @@ impl Perf {
         let clients = [50, 200, 500, 1000][size];
         let delete = format!("'etcdctl del --prefix {}'", self.prefix);
         let target = TestPrefix::empty(&self.prefix, &delete, context).await?;
+
         let outcome = target
             .write(rate * PERF_TIME.as_secs(), Some(rate), clients)
             .await;
@@ -157,12 +158,14 @@ fn verdict(outcome: &Outcome, rate: u64, context: &mut Context) -> Result<(), Fa
         good &= mark == PASS;
         context.reporter().note(format_args!("{mark}{text}"))
     };
+
     let throughput = outcome.rate() as u64 + 1;
     if outcome.rate() / rate as f64 > 0.9 {
         line(PASS, format!("Throughput is {throughput} writes/s"))?;
     } else {
         line(FAIL, format!("Throughput too low: {throughput} writes/s"))?;
     }
+
     let slowest = outcome.slowest();
     if slowest <= MAX_LATENCY_SECONDS {
         line(PASS, format!("Slowest request took {slowest:.6}s"))?;
@@ -172,6 +175,7 @@ fn verdict(outcome: &Outcome, rate: u64, context: &mut Context) -> Result<(), Fa
             format!("Slowest request took too long: {slowest:.6}s"),
         )?;
     }
+
     let stddev = outcome.stddev();
     if stddev <= MAX_STDDEV_SECONDS {
         line(PASS, format!("Stddev is {stddev:.6}s"))?;
@@ -199,11 +203,13 @@ impl DataScale {
         let clients = [50, 200, 500, 1000][size];
         let delete = format!("etcdctl del --prefix {}", self.prefix);
         let target = TestPrefix::empty(&self.prefix, &delete, context).await?;
+
         let config = &context.settings()?.config;
         let endpoint = config.endpoint(&config.endpoints[0]);
         let Some(before) = resident_memory(&endpoint).await else {
             return unreadable("before", context);
         };
+
         context.reporter().note(format_args!(
             "Start data scale check for work load [{keys} key-value pairs, {VALUE_BYTES} bytes per key-value, {clients} concurrent clients]."
         ))?;
@@ -253,6 +259,7 @@ async fn clean_up(
     };
     let deleted = target.client.kv().delete(request).await?;
     let revision = deleted.header.unwrap_or_default().revision;
+
     if flags.auto_compact {
         context
             .reporter()
@@ -266,6 +273,7 @@ async fn clean_up(
             .reporter()
             .note(format_args!("Compacted with revision {revision}"))?;
     }
+
     if flags.auto_defrag {
         for endpoint in context.settings()?.config.endpoints.clone() {
             let quoted = go::quote(endpoint.as_bytes());
@@ -339,6 +347,7 @@ impl TestPrefix {
             client: context.client_without_timeout().await?,
             prefix: prefix.as_bytes().to_vec(),
         };
+
         let request = RangeRequest {
             key: target.prefix.clone(),
             range_end: prefix_end(&target.prefix),
@@ -360,23 +369,30 @@ impl TestPrefix {
     /// Otherwise they are sent as fast as the cluster accepts them.
     async fn write(&self, total: u64, rate: Option<u64>, clients: usize) -> Outcome {
         let (bar, keys_per_step) = bar(self.voice, total, rate.unwrap_or(1));
-        let (start, next) = (Instant::now(), Arc::new(AtomicU64::new(0)));
+        let start = Instant::now();
+        let next = Arc::new(AtomicU64::new(0));
         let outcome = Arc::new(Mutex::new(Outcome::default()));
+
         let mut workers = task::Set::default();
         for _ in 0..clients {
-            let (kv, prefix) = (self.client.kv(), self.prefix.clone());
-            let (bar, next, outcome) = (bar.clone(), next.clone(), outcome.clone());
+            let kv = self.client.kv();
+            let prefix = self.prefix.clone();
+            let bar = bar.clone();
+            let next = next.clone();
+            let outcome = outcome.clone();
             workers.spawn("write load", async move {
                 loop {
                     let number = next.fetch_add(1, Ordering::Relaxed);
                     if number >= total {
                         return;
                     }
+
                     bar.set_position(number / keys_per_step);
                     if let Some(rate) = rate {
                         let due = start + Duration::from_secs_f64(number as f64 / rate as f64);
                         tokio::time::sleep_until(due.into()).await;
                     }
+
                     let begun = Instant::now();
                     let result = kv.put(put(&prefix)).await.map(drop);
                     outcome.lock().add(begun.elapsed(), result);
@@ -384,6 +400,7 @@ impl TestPrefix {
             });
         }
         workers.join_all().await;
+
         let mut whole = std::mem::take(&mut *outcome.lock());
         whole.took = start.elapsed();
         bar.finish();

@@ -41,8 +41,10 @@ impl Compaction {
             revision,
             physical: self.physical,
         };
+
         let (client, before) = long_call::prepare(&context.client().await?, context).await;
-        let (kv, is_shown) = (client.kv(), before.is_some());
+        let kv = client.kv();
+        let is_shown = before.is_some();
         let bar = progress::time(context.voice, "compacting".into());
         tokio::select! {
             result = kv.compact(request) => result?,
@@ -83,6 +85,7 @@ async fn show_freed(
     let Some(before) = before else {
         return std::future::pending().await;
     };
+
     let member = |status: &StatusResponse| status.header.unwrap_or_default().member_id;
     loop {
         tokio::time::sleep(STATUS_INTERVAL).await;
@@ -93,10 +96,8 @@ async fn show_freed(
             && now.db_size_in_use < before.db_size_in_use
         {
             let freed = before.db_size_in_use.saturating_sub(now.db_size_in_use);
-            let (size, rate) = (
-                long_call::size(freed),
-                long_call::rate(freed, bar.elapsed()),
-            );
+            let size = long_call::size(freed);
+            let rate = long_call::rate(freed, bar.elapsed());
             bar.set_message(format!("compacting, {size} freed, {rate}"));
         }
     }

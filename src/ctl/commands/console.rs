@@ -40,6 +40,7 @@ impl Console {
         // Rank the endpoints, so that reads avoid a member that is connected but does not answer.
         config.ranks_endpoints = config.endpoints.len() > 1;
         let client = Client::connect(config.clone()).await?;
+
         let bound = bind(self.port)?;
         let mut random = [0; 16];
         aws_lc_rs::rand::fill(&mut random).map_err(|_| "cannot create a random token")?;
@@ -57,6 +58,7 @@ impl Console {
         kv_cmdline::remark(format_args!(
             "Open this URL for the console of {endpoints}. {mode} Press Ctrl-C to stop."
         ));
+
         let console = Arc::new(kv_console::Console::new(token, config, client, self.write));
         let settings = kv_net::Settings {
             http1: true,

@@ -28,6 +28,7 @@ impl Defrag {
         let mut failed = false;
         let endpoints = endpoints(self.cluster, context).await?;
         let mut series = Series::new("defragmenting", endpoints.len());
+
         for endpoint in endpoints {
             let call = async |client: Client| {
                 let maintenance = client.maintenance();
@@ -35,6 +36,7 @@ impl Defrag {
                 Ok(client)
             };
             let outcome = series.run(&endpoint, context, call).await?;
+
             let took = format_duration(outcome.took);
             match outcome.result {
                 Ok(client) => {

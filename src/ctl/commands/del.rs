@@ -64,11 +64,13 @@ pub(crate) struct Del {
 
 impl Del {
     pub(crate) async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
-        let (dry_run, yes) = (self.dry_run, self.yes);
+        let dry_run = self.dry_run;
+        let yes = self.yes;
         let asks = progress::is_shown(context.voice) && context.is_interactive() && !yes;
         // Skip the warning and its delay for a dry run, or if the user confirms the deletion.
         self.range |= dry_run || asks || yes;
         let request = self.into_request().await?;
+
         if dry_run {
             let preview = Preview::find(&request, context).await?;
             return context.print(&preview);
@@ -80,11 +82,15 @@ impl Del {
                 input::confirm(&question, &mut context.input())?;
             }
         }
-        let (key, end) = (request.key.clone(), request.range_end.clone());
+
+        let keys = Keys {
+            key: request.key.clone(),
+            end: request.range_end.clone(),
+        };
         let response = context.client().await?.kv().delete(request).await?;
         let printed = context.print(&response);
         let revision = response.header.unwrap_or_default().revision;
-        print_undo_hint(context, &Keys { key, end }, response.deleted, revision);
+        print_undo_hint(context, &keys, response.deleted, revision);
         printed
     }
 
@@ -93,6 +99,7 @@ impl Del {
         check_range_flags(self.prefix, self.from_key)?;
         let unannounced = self.range_end.is_some() && !self.range;
         let (key, range_end) = key_range(self.key, self.range_end, self.prefix, self.from_key)?;
+
         if unannounced {
             kv_cmdline::remark(format_args!(
                 "Warning: Keys between {} and {} will be deleted. Please interrupt the command \
@@ -102,6 +109,7 @@ impl Del {
             ));
             tokio::time::sleep(RANGE_DELETE_DELAY).await;
         }
+
         Ok(DeleteRangeRequest {
             key,
             range_end,

@@ -30,16 +30,20 @@ impl Doctor {
             let reason = "etcdclient: no available endpoints".into();
             return Err(kv_client::Error::Setup(reason).into());
         }
+
         let bar = progress::time(context.voice, "checking the members".into());
         let mut cluster = Cluster::inspect(&config).await;
         bar.set_message("comparing their data");
         cluster.compare(&config).await;
         bar.finish_and_clear();
-        let (mut findings, flags) = (kv_doctor::examine(&cluster), context.connection_flags());
+
+        let mut findings = kv_doctor::examine(&cluster);
+        let flags = context.connection_flags();
         for (_, finding) in &mut findings {
             let lines = finding.fix.lines().map(|line| with_flags(line, &flags));
             finding.fix = Vec::from_iter(lines).join("\n");
         }
+
         if let Some(url) = &self.archive {
             let _bar = progress::time(context.voice, "comparing the archive".into());
             findings.push((
@@ -71,8 +75,8 @@ impl Doctor {
 /// Adds the connection flags to a line that ends with a command of kv. Without them, it could change another cluster.
 fn with_flags(line: &str, flags: &str) -> String {
     let command = line.rsplit(":  ").next().unwrap_or(line);
-    if command.starts_with("kv ") && !command.contains("--endpoints") && !command.contains("--from")
-    {
+    let names_cluster = command.contains("--endpoints") || command.contains("--from");
+    if command.starts_with("kv ") && !names_cluster {
         format!("{line}{flags}")
     } else {
         line.into()
@@ -124,7 +128,8 @@ impl Report {
                     table.text(level);
                     table.text(part);
                     table.text(line);
-                    (level, part) = (" ", " ");
+                    level = " ";
+                    part = " ";
                 }
             }
         }
@@ -151,6 +156,7 @@ impl Render for Report {
             let text = "No problems found.";
             page.line(Terminal::paint(self.terminal, Colour::Success, text));
         }
+
         for (_, finding) in &self.findings {
             let name = finding.level.name();
             let problem = self.fit(&finding.problem, name.len() + 2);

@@ -45,6 +45,7 @@ impl Downgrade {
             action: action.into(),
             version,
         };
+
         let maintenance = context.client().await?.maintenance();
         let response = maintenance.downgrade(request).await?;
         let version = &response.version;

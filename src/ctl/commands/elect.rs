@@ -63,11 +63,13 @@ async fn campaign(name: &[u8], proposal: &[u8], context: &mut Context) -> Result
     if own.kvs.is_empty() {
         return Err(Failure::error("elect: session expired"));
     }
+
     context.print(&own)?;
     tokio::select! {
         () = stop.wait() => {}
         () = session.lost() => return Err(Failure::error("elect: session expired")),
     }
+
     turn.leave().await?;
     session.close().await;
     Ok(())

@@ -84,6 +84,7 @@ pub(crate) async fn endpoints(
     if !cluster {
         return Ok(context.endpoints_config().await?.endpoints);
     }
+
     let client = context.client().await?.cluster();
     // At a terminal, `kv status` must also work without a quorum, which is when an operator needs it most.
     let linearizable = !progress::is_shown(context.voice);
@@ -91,6 +92,7 @@ pub(crate) async fn endpoints(
     let members = members.map_err(|error| {
         Failure::from(error).context("failed to fetch endpoints from etcd cluster member list")
     })?;
+
     let members = members.members.into_iter();
     let urls: Vec<_> = members.flat_map(|member| member.client_urls).collect();
     context.trust_if_local(&urls);
@@ -105,6 +107,7 @@ async fn health(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
         probes.spawn("check health", probe(endpoint, config));
     }
     let reports = Health(probes.join_all().await);
+
     context.print(&reports)?;
     // Print the errors separately, because the simple format and the table for a terminal omit them.
     let is_simple = matches!(context.format()?, Format::Simple | Format::Protobuf);
@@ -116,6 +119,7 @@ async fn health(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
             ));
         }
     }
+
     if reports.0.iter().any(|report| !report.error.is_empty()) {
         return Err(Failure::error("unhealthy cluster"));
     }
@@ -139,6 +143,7 @@ async fn ask(config: kv_client::Config) -> kv_client::Result<String> {
     let Ok(response) = client.maintenance().alarm(AlarmRequest::default()).await else {
         return Ok("Unable to fetch the alarm list".into());
     };
+
     let names = response.alarms.iter().map(|alarm| match alarm.alarm() {
         AlarmType::Nospace => "NOSPACE ",
         AlarmType::Corrupt => "CORRUPT ",
@@ -166,6 +171,7 @@ async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
                 continue;
             }
         }
+
         if wants_names {
             let server = context.config_of(&endpoint)?.endpoint(&endpoint);
             let metrics = server.metrics(METRICS_TIMEOUT).await;
@@ -180,6 +186,7 @@ async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
             status.members = list.unwrap_or_default().members;
         }
     }
+
     context.print(&status)?;
     Failure::reported_if(!status.silent.is_empty())
 }
@@ -190,7 +197,7 @@ async fn hash_kv(
     context: &mut Context,
 ) -> Result<(), Failure> {
     let mut rows = Vec::new();
-    let mut last = None;
+    let mut last_error = None;
     let mut series = Series::new("hashing", endpoints.len());
     for endpoint in endpoints {
         let request = HashKvRequest { revision };
@@ -201,12 +208,13 @@ async fn hash_kv(
                 kv_cmdline::remark(format_args!(
                     "Failed to get the hash of endpoint {endpoint} ({error})"
                 ));
-                last = Some(error);
+                last_error = Some(error);
             }
         }
     }
+
     context.print(&Hashes(rows))?;
-    last.map_or(Ok(()), |error| Err(error.into()))
+    last_error.map_or(Ok(()), |error| Err(error.into()))
 }
 
 const FORMATS: &[Format] = &[Format::Simple, Format::Table, Format::Json, Format::Fields];
@@ -413,6 +421,7 @@ impl Render for Status {
             .map(|(_, status)| status.raft_index)
             .max();
         let newest = newest.unwrap_or_default();
+
         let row = |(endpoint, status): &(String, StatusResponse)| {
             let id = status.header.unwrap_or_default().member_id;
             // A member's status lists the alarms of all members. Strip the member IDs, and show each kind of alarm
@@ -436,10 +445,12 @@ impl Render for Status {
                 status.raft_term.to_string(),
             ]
         };
+
         let silent = self.silent.iter().map(|endpoint| {
             let name = self.name(|member| member.client_urls.contains(endpoint));
             vec![name, endpoint.clone(), "no reply".into()]
         });
+
         let mut rows = Vec::from_iter(self.answers.iter().map(row).chain(silent));
         rows.sort();
         Grid {

@@ -95,18 +95,22 @@ pub(crate) struct Get {
 
 impl Get {
     pub(crate) async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
-        let (stream, count, values) = (self.stream, self.count_only, self.print_value_only);
+        let stream = self.stream;
+        let count = self.count_only;
+        let values = self.print_value_only;
         let at = point("at", self.at.take().as_deref())?;
         if at.is_some() && self.rev != 0 {
             return Err(Failure::args(
                 "--at and --rev exclude each other: choose one",
             ));
         }
+
         let mut request = self.into_request()?;
         let client = context.client().await?;
         if let Some(at) = at {
             request.revision = revision_at(&client, at).await?;
         }
+
         let keys_only = request.keys_only;
         let kv = client.kv();
         let response = if stream {
@@ -122,7 +126,8 @@ impl Get {
                 "--count-only is only for `--write-out=fields`",
             ));
         }
-        if values && format != Format::Simple && table_style.is_none() {
+        let is_text = format == Format::Simple || table_style.is_some();
+        if values && !is_text {
             return Err(Failure::args(
                 "print-value-only is only for `--write-out=simple`",
             ));
@@ -149,9 +154,11 @@ impl Get {
                 "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
             ));
         }
+
         let serializable = is_serializable(&self.consistency)?;
         let (key, range_end) = key_range(key, self.range_end, self.prefix, self.from_key)?;
         let (sort_order, sort_target) = sort(&self.order, &self.sort_by)?;
+
         let revisions = [
             ("Create", self.min_create_rev, self.max_create_rev),
             ("Mod", self.min_mod_rev, self.max_mod_rev),
@@ -163,6 +170,7 @@ impl Get {
                 )));
             }
         }
+
         Ok(RangeRequest {
             key,
             range_end,
@@ -218,6 +226,7 @@ pub(crate) fn key_range(
         }
         return Ok((key, end.into_vec()));
     }
+
     Ok(if prefix || (from_key && key.is_empty()) {
         let Keys { key, end } = Keys::prefix(&key);
         (key, end)
@@ -241,6 +250,7 @@ fn sort(order: &str, target: &str) -> Result<(SortOrder, SortTarget), Failure> {
         "VERSION" => SortTarget::Version,
         _ => return Err(Failure::feature(format!("bad sort target {target}"))),
     };
+
     Ok(match (sort_order, sort_target) {
         // Ascending key order is the default, so no sort is requested.
         (SortOrder::Ascend, SortTarget::Key) => (SortOrder::None, SortTarget::Key),

@@ -102,6 +102,7 @@ async fn revoke(word: &OsStr, context: &mut Context) -> Result<(), Failure> {
         Ok(id) => id,
         Err(_) => lease_id(word, context).await?,
     };
+
     let lease = context.client().await?.lease();
     let response = lease.revoke(LeaseRevokeRequest { id }).await;
     let response = response.map_err(|error| failed("revoke", error))?;
@@ -207,6 +208,7 @@ async fn keep_alive(command: KeepAlive, context: &mut Context) -> Result<(), Fai
         let response = lease.keep_alive_once(id).await.map_err(no_connection)?;
         return context.print(&response);
     }
+
     let mut renewals = lease.keep_alive(id);
     while let Some(response) = renewals.next().await {
         context.print(&response)?;
@@ -247,16 +249,19 @@ pub(crate) async fn lease_of_key(
     /// All commands print lease IDs with this many hexadecimal digits. An argument of that form is always read as a
     /// lease ID, never as a key.
     const ID_DIGITS: usize = 16;
+
     let id = go::parse_int(&word.to_string_lossy(), 16).ok();
     let is_id = id.is_some_and(|id| id == 0 || word.len() == ID_DIGITS);
     if context.voice == Voice::Etcd || word.is_empty() || is_id {
         return Ok(None);
     }
+
     let client = context.client().await?;
     // Read the key with its value: with `keys_only`, etcd 3.7 omits the lease.
     let request = RangeRequest::one(word.as_bytes());
     let lease = client.kv().range(request).await;
     let lease = lease.map(|response| response.kvs.first().map(|kv| kv.lease));
+
     match (id, lease) {
         (None, lease) => match lease? {
             None => Err(Failure::args(format!(
@@ -341,6 +346,7 @@ impl Render for Remaining {
         if has_expired(&self.response) {
             return page.line(format_args!("lease {id} already expired"));
         }
+
         let mut line =
             format!("lease {id} granted with TTL({granted_ttl}s), remaining({ttl}s)").into_bytes();
         if self.keys {

@@ -37,13 +37,15 @@ pub(crate) struct Lock {
 
 impl Lock {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let (name, command) = (&self.name, &self.command);
+        let name = &self.name;
+        let command = &self.command;
         let client = context.client_without_timeout().await?;
         let mut stop = StopSignals::new()?;
         // 60 seconds is the default session TTL of etcd's client.
         let ttl = if self.ttl > 0 { self.ttl as u64 } else { 60 };
         let ttl = Duration::from_secs(ttl);
         let session = stop.unless(Session::open(&client, ttl)).await?;
+
         let waiting = format!("waiting for the lock {}", name.to_string_lossy());
         let bar = progress::time(context.voice, waiting);
         let (mut session, turn, own) = stop.acquire(session, name.as_bytes(), b"").await?;
@@ -51,6 +53,7 @@ impl Lock {
         if own.kvs.is_empty() {
             return Err(Failure::error("mutex: session is expired"));
         }
+
         let outcome = if command.is_empty() {
             context.print(&own)?;
             tokio::select! {
@@ -73,6 +76,7 @@ impl Lock {
                 Err(failure) => Err(failure),
             }
         };
+
         let left = turn.leave().await;
         session.close().await;
         outcome?;
@@ -93,6 +97,7 @@ fn start(command: &[OsString], turn: &QueueEntry, taken: i64) -> Result<Child, F
             child.env(name, value);
         }
     }
+
     child
         .args(&command[1..])
         .stdin(std::process::Stdio::null())

@@ -87,6 +87,7 @@ impl MakeMirror {
                 "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
             ));
         }
+
         let destination = self.destination(context)?;
         let source = context.client_without_timeout().await?;
         let target = Client::connect(destination).await;
@@ -100,6 +101,7 @@ impl MakeMirror {
             copied: AtomicU64::new(0),
             voice: context.voice,
         };
+
         tokio::select! {
             outcome = mirror.run(self.rev) => Ok(outcome?),
             outcome = report(&mirror.copied) => outcome,
@@ -117,15 +119,18 @@ impl MakeMirror {
 
     fn destination(&self, context: &mut Context) -> Result<kv_client::Config, Failure> {
         let options = tls::Options::from_files(&self.dest_cert, &self.dest_key, &self.dest_cacert);
-        let (dialer, asks) = Dialer::of_user(options).map_err(Failure::args)?;
+        let (dialer, needs_tls) = Dialer::of_user(options).map_err(Failure::args)?;
+
         let (user, mut password) = login(&self.dest_user, &self.dest_password);
-        if user.is_some() && password.is_none() && !self.dest_user.contains(':') {
+        let needs_password = user.is_some() && password.is_none() && !self.dest_user.contains(':');
+        if needs_password {
             password = Some(context.reporter().ask_password("Destination Password: ")?);
         }
+
         let config = kv_client::Config {
             endpoints: vec![self.destination.clone()],
             dialer,
-            tls: asks || !self.dest_insecure_transport,
+            tls: needs_tls || !self.dest_insecure_transport,
             user,
             password,
             token: None,
@@ -161,6 +166,7 @@ impl Mirror {
             ..=1 => self.copy().await?,
             later => later - 1,
         };
+
         if progress::is_shown(self.voice) {
             let copied = self.copied.load(Ordering::Relaxed);
             kv_cmdline::remark(format_args!(
@@ -182,12 +188,14 @@ impl Mirror {
             if request.revision == 0 {
                 bar.set_length(page.count.max(0) as u64);
             }
+
             for kv in &page.kvs {
                 let request = PutRequest::new(self.renamed(&kv.key), kv.value.to_vec());
                 self.target.put(request).await?;
                 self.copied.fetch_add(1, Ordering::Relaxed);
                 bar.inc(1);
             }
+
             if !next_page(&mut request, &page) {
                 return Ok(request.revision);
             }
@@ -204,6 +212,7 @@ impl Mirror {
             if response.compact_revision != 0 {
                 return Err(ApiError::Compacted.into());
             }
+
             let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
             let changes = response.events.chunk_by(|a, b| revision(a) == revision(b));
             for change in changes {
@@ -211,6 +220,7 @@ impl Mirror {
                     self.replay(part).await?;
                 }
             }
+
             if response.canceled {
                 break;
             }

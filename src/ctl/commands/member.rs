@@ -120,12 +120,14 @@ impl Add {
         if self.peer_urls.is_empty() {
             return Err(Failure::args("member peer urls not provided"));
         }
+
         let cluster = context.client().await?.cluster();
         let request = MemberAddRequest {
             peer_urls: urls(&self.peer_urls)?,
             is_learner: self.learner,
         };
         let response = cluster.add(request).await?;
+
         let member = response.member.clone().unwrap_or_default();
         let how = if member.is_learner {
             "added as learner to"
@@ -152,6 +154,7 @@ impl Update {
         if self.peer_urls.is_empty() {
             return Err(Failure::args("member peer urls not provided"));
         }
+
         let cluster = context.client().await?.cluster();
         let request = MemberUpdateRequest {
             id,
@@ -189,6 +192,7 @@ pub(crate) async fn member_id(
     if context.voice == Voice::Etcd {
         return id.map_err(|why| Failure::args(bad_id(why)));
     }
+
     let cluster = context.client().await?.cluster();
     let list = cluster.list(MemberListRequest { linearizable: true });
     let members = list.await?.members;
@@ -200,6 +204,7 @@ fn choose(word: &str, id: Option<u64>, members: &[MemberRecord]) -> Result<u64, 
     if let Some(id) = id.filter(|id| members.iter().any(|member| member.id == *id)) {
         return Ok(id);
     }
+
     // An empty word must not match a member that was never started, which has no name.
     let named = members
         .iter()

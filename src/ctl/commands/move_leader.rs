@@ -33,6 +33,7 @@ impl MoveLeader {
                 endpoints = vec![leader.endpoint.clone()];
             }
         }
+
         for endpoint in &endpoints {
             let maintenance = context.client_of(endpoint).await?.maintenance();
             let status = maintenance.status(StatusRequest {}).await?;
@@ -44,6 +45,7 @@ impl MoveLeader {
                 return context.print(&Summary::new([line], "MoveLeaderResponse", response));
             }
         }
+
         Err(Failure::args(format!(
             "no leader endpoint given at [{}]",
             endpoints.join(" ")

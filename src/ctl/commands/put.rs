@@ -59,20 +59,24 @@ impl Put {
                 "--ttl creates a new lease, so it cannot be combined with --lease or --ignore-lease",
             ));
         }
+
         if has_lease && let Some(id) = lease_of_key(self.lease.as_ref(), context).await? {
             self.lease = go::lease_id(id);
         }
+
         let reads_value = self.key.is_some() && self.value.is_none() && !self.ignore_value;
         if reads_value && progress::is_shown(context.voice) && context.is_interactive() {
             kv_cmdline::remark("Type the value, and end it with Ctrl-D.");
         }
         let mut request = self.into_request(&mut context.input())?;
+
         let client = context.client().await?;
         if let Some(ttl) = ttl {
             // If the put fails, the unused lease expires by itself.
             let lease = client.lease().grant(LeaseGrantRequest { ttl, id: 0 }).await;
             request.lease = lease?.id;
         }
+
         let size = request.encoded_len() as u64;
         let response = client.kv().put(request).await;
         let response = response.map_err(|error| {

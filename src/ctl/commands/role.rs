@@ -151,6 +151,7 @@ impl Grant {
             _ => return Err(Failure::args(format!("invalid permission type: {kind}"))),
         };
         let (key, range_end) = range.bounds()?;
+
         let auth = context.client_without_timeout().await?.auth();
         let request = AuthRoleGrantPermissionRequest {
             name: role.clone(),
@@ -169,16 +170,16 @@ impl Revoke {
     async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let Revoke { role, range } = self;
         let (key, range_end) = range.bounds()?;
-        let (from, to) = (
-            String::from_utf8_lossy(&key),
-            String::from_utf8_lossy(&range_end),
-        );
+
+        let from = String::from_utf8_lossy(&key);
+        let to = String::from_utf8_lossy(&range_end);
         let what = match &range_end[..] {
             [] => format!("key {from}"),
             [0] => format!("range [{from}, <open ended>"),
             _ => format!("range [{from}, {to})"),
         };
         let sentence = format!("Permission of {what} is revoked from role {role}");
+
         let auth = context.client_without_timeout().await?.auth();
         let request = AuthRoleRevokePermissionRequest {
             role,
@@ -291,7 +292,9 @@ impl Granted {
                 [0] => line.extend([b"[", &key[..], b", <open ended>"].concat()),
                 end => line.extend([b"[", &key[..], b", ", end, b")"].concat()),
             }
-            if !range_end.is_empty() && !key.is_empty() && prefix_end(key) == *range_end {
+            let is_prefix =
+                !range_end.is_empty() && !key.is_empty() && prefix_end(key) == *range_end;
+            if is_prefix {
                 line.extend([b" (prefix ", &key[..], b")"].concat());
             }
             page.verbatim(&line);

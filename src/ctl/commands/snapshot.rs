@@ -97,12 +97,14 @@ async fn save(
             context.use_endpoint(&endpoints[0])?;
         }
     }
+
     let [endpoint] = &endpoints[..] else {
         return Err(interrupted(format!(
             "snapshot must be requested to one selected node, not multiple [{}]",
             endpoints.join(" ")
         )));
     };
+
     // There is no default timeout, because a snapshot can have any size.
     let timeout = if context.is_set("command-timeout") {
         Some(context.command_timeout()?)
@@ -110,6 +112,7 @@ async fn save(
         None
     };
     let client = context.client().await?.with_timeout(timeout);
+
     let part = Part::create(path)?;
     let voice = context.voice;
     // On a terminal, a progress bar replaces the log lines.
@@ -122,6 +125,7 @@ async fn save(
         "created temporary db file",
         &[("path", part.path.display().to_string())],
     );
+
     let start = Instant::now();
     let maintenance = client.maintenance();
     let fetch = async {
@@ -134,12 +138,14 @@ async fn save(
         let filled = part.fill(responses, bar).await;
         filled.inspect(|_| log_info("completed snapshot read; closing", &logger))
     };
+
     let (mut part, version) = match timeout {
         Some(timeout) => tokio::time::timeout(timeout, fetch)
             .await
             .unwrap_or_else(|_| Err(interrupted(kv_client::Error::DeadlineExceeded)))?,
         None => fetch.await?,
     };
+
     part.verify()?;
     let size = part.finish(path)?;
     let took = format_duration(start.elapsed());
@@ -176,6 +182,7 @@ impl Part {
             let why = Reason::open(&shown, &error);
             interrupted(why).map(|why| format!("could not open {shown} ({why})"))
         })?;
+
         Ok(Part {
             path,
             file,
@@ -198,6 +205,7 @@ impl Part {
             let Some(response) = response else {
                 return Ok((self, version));
             };
+
             if version.is_empty() {
                 version = response.version;
             }
@@ -212,6 +220,7 @@ impl Part {
         let before = self.end.len().saturating_sub(DIGEST_BYTES as usize);
         self.digest.update(&self.end[..before]);
         self.end.drain(..before);
+
         self.file.write_all(bytes)?;
         let length = self.file.stream_position()?;
         if length % WRITE_BACK_BYTES < bytes.len() as u64 {
@@ -241,16 +250,18 @@ impl Part {
         let size = self.file.stream_position().map_err(refused)?;
         self.file.sync_all().map_err(refused)?;
         fs::rename(&self.path, target).map_err(|error| {
-            let (part, target) = (self.path.display(), target.display());
+            let part = self.path.display();
+            let target = target.display();
             refused(error).map(|why| format!("could not rename {part} to {target} ({why})"))
         })?;
         self.finished = true;
+
         // Sync the directory to make the rename durable.
         let directory = target
             .parent()
             .filter(|parent| !parent.as_os_str().is_empty());
         File::open(directory.unwrap_or(Path::new(".")))
-            .and_then(|d| d.sync_all())
+            .and_then(|directory| directory.sync_all())
             .map_err(refused)?;
         Ok(size)
     }
@@ -273,6 +284,7 @@ fn open_exclusive(path: &Path) -> io::Result<File> {
         .truncate(false)
         .mode(0o600)
         .open(path)?;
+
     // Only a lock held by another process is an error, because not every file system supports locks.
     let is_taken = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
     // The previous lock holder may have renamed or removed the file since it was opened here.
@@ -283,6 +295,7 @@ fn open_exclusive(path: &Path) -> io::Result<File> {
             "another process is saving a snapshot to this file",
         ));
     }
+
     file.set_len(0)?;
     Ok(file)
 }

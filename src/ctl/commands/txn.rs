@@ -56,6 +56,7 @@ impl Txn {
                 Ok(())
             }
         };
+
         let mut request = TxnRequest::default();
         prompt("compares:")?;
         while let Some(line) = item(&mut input)? {
@@ -63,14 +64,17 @@ impl Txn {
                 .compare
                 .push(compare(&String::from_utf8_lossy(&line))?);
         }
+
         prompt("success requests (get, put, del):")?;
         while let Some(line) = item(&mut input)? {
             request.success.push(operation(&line, context.voice).await?);
         }
+
         prompt("failure requests (get, put, del):")?;
         while let Some(line) = item(&mut input)? {
             request.failure.push(operation(&line, context.voice).await?);
         }
+
         let most = request.success.len().max(request.failure.len());
         let written = written_keys(&request);
         let response = client.kv().txn(request).await;
@@ -81,6 +85,7 @@ impl Txn {
                 error.into()
             }
         })?;
+
         let printed = context.print(&response);
         let deleted = response.responses.iter().map(|op| match &op.response {
             Some(Response::ResponseDeleteRange(deletion)) => deletion.deleted,
@@ -101,6 +106,7 @@ fn written_keys(request: &TxnRequest) -> Keys {
         Request::RequestDeleteRange(del) => Some(KeyRange::new(&del.key, &del.range_end)),
         _ => None,
     }));
+
     let ends: Option<Vec<&Vec<u8>>> = ranges.iter().map(|range| range.end.as_ref()).collect();
     let key = ranges
         .iter()
@@ -135,12 +141,14 @@ fn compare(line: &str) -> Result<Compare, Failure> {
     let (key, operator, value) = comparison(rest);
     let quoted = |part: &Option<Vec<u8>>| go::quote(part.as_deref().unwrap_or_default());
     let (Some(key), Some(operator), Some(value)) = (&key, operator, &value) else {
-        let (key, value) = (quoted(&key), quoted(&value));
+        let key = quoted(&key);
+        let value = quoted(&value);
         let operator = operator.unwrap_or_default();
         return Err(malformed(format!(
             "; got {target}({key}) {operator} {value}"
         )));
     };
+
     let result = match operator {
         "=" => CompareResult::Equal,
         "!=" => CompareResult::NotEqual,
@@ -148,6 +156,7 @@ fn compare(line: &str) -> Result<Compare, Failure> {
         "<" => CompareResult::Less,
         _ => return Err(malformed(String::new())),
     };
+
     let number = |base| {
         go::parse_int(&String::from_utf8_lossy(value), base)
             .map_err(|_| Failure::input(format!("invalid txn compare request: {line}")))
@@ -167,6 +176,7 @@ fn compare(line: &str) -> Result<Compare, Failure> {
         ),
         other => return Err(malformed(format!(" (unknown target {other})"))),
     };
+
     Ok(Compare {
         result: result.into(),
         target: target.into(),
@@ -187,6 +197,7 @@ fn comparison(text: &str) -> (Option<Vec<u8>>, Option<&str>, Option<Vec<u8>>) {
     else {
         return (Some(key), None, None);
     };
+
     let rest = rest.trim_start();
     let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
     if end == 0 {
@@ -220,6 +231,7 @@ async fn operation(line: &[u8], voice: Voice) -> Result<RequestOp, Failure> {
             "invalid txn compare request: {line}"
         )));
     }
+
     let invalid = || Failure::input(format!("invalid txn request: {line}"));
     let words = words.into_iter().map(OsString::from_vec);
     let args: Vec<OsString> = std::iter::once(OsString::new()).chain(words).collect();
@@ -232,6 +244,7 @@ async fn operation(line: &[u8], voice: Voice) -> Result<RequestOp, Failure> {
     if parsed.shows_help() {
         return Err(invalid());
     }
+
     // `put`, `get` and `del` have at most two arguments. etcdctl ignores the others.
     if voice == Voice::Own && parsed.words.len() > 2 {
         return Err(Failure::input(format!(
@@ -239,6 +252,7 @@ async fn operation(line: &[u8], voice: Voice) -> Result<RequestOp, Failure> {
         )));
     }
     arguments::check(&parsed)?;
+
     let Line { operation } = parsed.to_command().map_err(|_| invalid())?;
     let request = match operation {
         // Standard input holds the transaction, so a value cannot come from there.

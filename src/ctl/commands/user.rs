@@ -175,11 +175,13 @@ impl Add {
         if name.is_empty() && word.starts_with(':') {
             return Err(Failure::args("empty user name is not allowed"));
         }
+
         let auth = context.client_without_timeout().await?.auth();
         let password = match given {
             Some(password) => password,
             None => new_password(name, self.interactive, context)?,
         };
+
         let request = AuthUserAddRequest {
             name: name.into(),
             password,
@@ -254,12 +256,14 @@ fn new_password(user: &str, ask: bool, context: &mut Context) -> Result<String, 
             .unwrap_or_default()
             .to_string());
     }
+
     let first = context
         .reporter()
         .ask_password(&format!("Password of {user}: "))?;
     if first.is_empty() {
         return Err(Failure::args("empty password"));
     }
+
     let prompt = format!("Type password of {user} again for confirmation: ");
     if context.reporter().ask_password(&prompt)? != first {
         return Err(Failure::args("given passwords are different"));

@@ -73,6 +73,7 @@ fn replacements(candidates: Vec<Candidate>) -> Vec<Pair> {
         .iter()
         .any(|candidate| candidate.word.contains(is_special));
     let is_only = candidates.len() == 1;
+
     let pair = |candidate: Candidate| {
         let mut replacement = if needs_quotes {
             go::quote(candidate.word.as_bytes())

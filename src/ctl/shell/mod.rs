@@ -55,10 +55,12 @@ impl Shell {
         if !context.is_interactive() {
             return commands.run_all(context.input());
         }
+
         let settings = context.settings()?.clone();
         // Prompt for the password once, and pass it to every command.
         let asked = settings.globals.needs_password();
         commands.password = settings.config.password.clone().filter(|_| asked);
+
         let completer = Completer {
             voice: context.voice,
             root: line.path[0],
@@ -70,6 +72,7 @@ impl Shell {
             // Ignore errors: the history file may not exist yet.
             let _ = editor.load_history(file);
         }
+
         kv_cmdline::say(
             "Type commands such as get, put or watch; `help` lists more.\n\
              TAB completes commands and keys. `exit` or Ctrl-D quits.",
@@ -86,6 +89,7 @@ impl Shell {
                 kv_cmdline::print_error(context.voice, &failure);
             }
         }
+
         if let Some(file) = file {
             // Ignore errors from saving the history file: the shell works without it.
             let _ = fs::create_dir_all(file.parent().unwrap_or(&file));
@@ -159,6 +163,7 @@ impl Commands {
             }
             _ => {}
         }
+
         let mut command = Command::new(&self.program);
         if let Some(password) = &self.password {
             command.env("ETCDCTL_PASSWORD", password);

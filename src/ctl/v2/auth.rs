@@ -63,6 +63,7 @@ pub(crate) async fn run(line: &Line) -> Result<(), Failure> {
         _ if group == "user" => return Err(fail("Please provide a username")),
         _ => return Err(fail("Please provide a role name")),
     };
+
     match (group, action) {
         ("user", "grant" | "revoke") => user_roles(line, name, action).await,
         ("role", "grant" | "revoke") => role_access(line, name, action).await,
@@ -155,6 +156,7 @@ async fn user_roles(line: &Line, name: &str, action: &str) -> Result<(), Failure
     if roles.is_empty() {
         return Err(fail("No roles specified; please use `--roles`"));
     }
+
     let client = Client::connect(line).await?;
     get::<User>(&client, page("user", name)).await?;
     let change = json!({ action: roles, "user": name });
@@ -180,7 +182,8 @@ async fn role(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
                     .collect::<String>()
             };
             let kv = &role.permissions.kv;
-            let (read, write) = (list(&kv.read), list(&kv.write));
+            let read = list(&kv.read);
+            let write = list(&kv.write);
             say(format!("Role: {}\nKV Read:\n{read}KV Write:\n{write}", role.role).trim_end());
         }
         _ => {
@@ -201,6 +204,7 @@ async fn role_access(line: &Line, name: &str, action: &str) -> Result<(), Failur
         let text = format!("Not canonical path; please use `--path=/{path}`");
         return Err(fail(text));
     }
+
     let kinds = ["read", "write", "readwrite"].map(|name| line.is_on(name));
     let (read, write) = match kinds {
         [true, false, false] => (vec![path], vec![]),
@@ -211,6 +215,7 @@ async fn role_access(line: &Line, name: &str, action: &str) -> Result<(), Failur
             return Err(fail(text));
         }
     };
+
     let client = Client::connect(line).await?;
     get::<Role>(&client, page("role", name)).await?;
     let access = json!({ "kv": { "read": read, "write": write } });

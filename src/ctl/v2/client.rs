@@ -121,6 +121,7 @@ impl Client {
             }
         });
         let mut endpoints: Vec<String> = endpoints.collect();
+
         if let Some(domain) = flag(line, "discovery-srv") {
             let name = std::env::var("ETCDCTL_DISCOVERY_SRV_NAME").unwrap_or_default();
             let allows_plain = line.is_on("insecure-discovery")
@@ -133,11 +134,13 @@ impl Client {
             }
             endpoints = found;
         }
+
         let time = |name, default| match line.get(name) {
             Some(text) => go::parse_duration(text).map_err(fail),
             None => Ok(Duration::from_secs(default)),
         };
         let login = flag(line, "username");
+
         let file = |name| flag(line, name).unwrap_or_default();
         let [cert, key, ca] = ["cert-file", "key-file", "ca-file"].map(file);
         let options = tls::Options::from_files(&cert, &key, &ca);
@@ -147,6 +150,7 @@ impl Client {
             ..kv_client::Config::new(endpoints.first())
         };
         kv_cmdline::warn_of_ignored_setting(kv_cmdline::Voice::Etcd, &config);
+
         Ok(Client {
             dialer,
             endpoints,
@@ -163,6 +167,7 @@ impl Client {
         if line.is_on("no-sync") {
             return Ok(client);
         }
+
         let members = client.members().await.map_err(|error| match &error {
             Error::Unreachable(_) => error.end(BAD_CONNECTION),
             Error::Refused(_) | Error::Late => error.end(SERVER_ERROR),
@@ -178,6 +183,7 @@ impl Client {
             let error = Error::Refused("client: no endpoints available".into());
             return Err(error.end(SERVER_ERROR));
         }
+
         client.endpoints = urls;
         Ok(client)
     }
@@ -233,6 +239,7 @@ impl Client {
                     ask.method, ask.path
                 ));
             }
+
             let mut maybe_sent = false;
             let sent = self.send(url, ask, &mut maybe_sent);
             let reply = match timeout {
@@ -251,6 +258,7 @@ impl Client {
                     reasons.push(format!("client: endpoint {url} exceeded header timeout").into())
                 }
             }
+
             // The member may have applied the write despite the error. A retry could apply it twice.
             if maybe_sent && ask.method != Method::GET {
                 break;
@@ -277,6 +285,7 @@ impl Client {
             let cause = Cause::of_dial(&target.address, &error);
             Failure::caused(cause, target.address.unreached(&error))
         };
+
         let request = self
             .request(&host, ask)
             .map_err(|error| error.to_string())?;
@@ -284,6 +293,7 @@ impl Client {
         let stream = stream.map_err(failed)?;
         *maybe_sent = true;
         let response = Dialer::send_on(stream, request).await.map_err(failed)?;
+
         let index = response.headers().get("x-etcd-index");
         let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
         let status = response.status();
@@ -357,9 +367,11 @@ fn refusal(reply: &Reply) -> String {
         cause: String,
         index: u64,
     }
+
     match serde_json::from_slice::<Refusal>(&reply.body) {
         Ok(refusal) if refusal.error_code != 0 => {
-            let (code, index) = (refusal.error_code, refusal.index);
+            let code = refusal.error_code;
+            let index = refusal.index;
             format!("{code}: {} ({}) [{index}]", refusal.message, refusal.cause)
         }
         Ok(refusal) => refusal.message,
@@ -394,7 +406,9 @@ pub(crate) fn escape(text: &str, keep: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
         let c = char::from(byte);
-        if c.is_ascii_alphanumeric() || "-_.~".contains(c) || (c.is_ascii() && keep.contains(c)) {
+        let is_unreserved = c.is_ascii_alphanumeric() || "-_.~".contains(c);
+        let is_kept = c.is_ascii() && keep.contains(c);
+        if is_unreserved || is_kept {
             escaped.push(c);
         } else {
             escaped.push_str(&format!("%{byte:02X}"));

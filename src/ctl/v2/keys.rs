@@ -52,6 +52,7 @@ impl Answer {
     pub(crate) fn print(&self, format: &str) -> Result<(), Failure> {
         let previous = self.prev_node.as_ref().map(|node| node.value.as_str());
         let deleted = self.action == "delete";
+
         let text = match format {
             "simple" if deleted => format!("PrevNode.Value: {}\n", previous.unwrap_or_default()),
             "simple" => format!("{}\n", self.node.value),
@@ -166,6 +167,7 @@ async fn list(line: &Line, client: &Client) -> Result<(), Failure> {
     if format(line) == "json" {
         return answer.print("json");
     }
+
     let mut out = String::new();
     if !answer.node.dir {
         out = format!("{}\n", answer.node.key);
@@ -187,6 +189,7 @@ async fn remove(line: &Line, client: &Client) -> Result<(), Failure> {
     let mut query = query(&[("dir", dir), ("recursive", line.is_on("recursive"))]);
     add_condition(&mut query, "prevValue", line.get("with-value"));
     add_condition(&mut query, "prevIndex", line.get("with-index"));
+
     let path = format!("{}?{query}", path(key(line)?));
     let answer = ask(client, HttpRequest::new(Method::DELETE, path)).await?;
     if answer.node.dir {
@@ -233,6 +236,7 @@ async fn make_directory(line: &Line, client: &Client) -> Result<(), Failure> {
 async fn write(line: &Line, client: &Client) -> Result<(), Failure> {
     let path = path(key(line)?);
     let form = format!("value={}{}", escape(&value(line)?, ""), ttl(line)?);
+
     let mut query = match line.command {
         "mk" if !line.is_on("in-order") => "prevExist=false".to_string(),
         "update" => "prevExist=true".to_string(),
@@ -240,6 +244,7 @@ async fn write(line: &Line, client: &Client) -> Result<(), Failure> {
     };
     add_condition(&mut query, "prevValue", line.get("swap-with-value"));
     add_condition(&mut query, "prevIndex", line.get("swap-with-index"));
+
     let method = if line.is_on("in-order") {
         Method::POST
     } else {

@@ -271,6 +271,7 @@ pub(crate) fn parse(words: Vec<String>) -> Result<Action, ParseError> {
             line.args.extend(rest.by_ref().cloned());
             break;
         }
+
         if let Some(written) = GoFlag::read(word) {
             let own = command.map_or(&[][..], |command| command.flags);
             let mut known = own.iter().chain(GLOBALS);
@@ -281,6 +282,7 @@ pub(crate) fn parse(words: Vec<String>) -> Result<Action, ParseError> {
             line.flags.push((flag.names[0], given.into()));
             continue;
         }
+
         if command.is_some() {
             line.args.push(word.clone());
             // The remaining arguments belong to the command that `exec-watch` runs.
@@ -289,12 +291,14 @@ pub(crate) fn parse(words: Vec<String>) -> Result<Action, ParseError> {
             }
             continue;
         }
+
         let name = match group {
             Some(group) => format!("{group} {word}"),
             None => word.clone(),
         };
         if let Some(found) = COMMANDS.iter().find(|command| command.name == name) {
-            (command, line.command) = (Some(found), found.name);
+            command = Some(found);
+            line.command = found.name;
         } else if let Some(found) = COMMANDS
             .iter()
             .find(|command| group_of(command.name) == name)
@@ -304,6 +308,7 @@ pub(crate) fn parse(words: Vec<String>) -> Result<Action, ParseError> {
             return Err(ParseError::Command(name));
         }
     }
+
     if line.is_on("version") && command.is_none() {
         return Ok(Action::Version);
     }
@@ -319,12 +324,14 @@ fn help(group: Option<&str>) -> String {
     let mut out = format!(
         "NAME:\n   etcdctl - read and change a cluster through the v2 API\n\nUSAGE:\n   etcdctl [global options] {shown}command [command options] [arguments...]\n\nCOMMANDS:\n"
     );
+
     let commands = COMMANDS.iter();
     for command in
         commands.filter(|command| group.is_none_or(|group| group_of(command.name) == group))
     {
         let _ = writeln!(out, "   {:16}{}", command.name, command.help);
     }
+
     out.push_str("\nGLOBAL OPTIONS:\n");
     add_flags(&mut out, GLOBALS);
     out

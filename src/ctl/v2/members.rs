@@ -34,13 +34,17 @@ async fn list(client: &Client) -> Result<(), Failure> {
     let members = client.members().await.map_err(Error::report)?;
     let leader = client.ask_json::<Member>(HttpRequest::get("/v2/members/leader"));
     let leader = leader.await.map_err(Error::report)?;
+
     for member in members {
-        let (id, peers) = (&member.id, member.peer_urls.join(","));
+        let id = &member.id;
+        let peers = member.peer_urls.join(",");
         if member.name.is_empty() {
             say(format!("{id}[unstarted]: peerURLs={peers}"));
             continue;
         }
-        let (name, clients) = (&member.name, member.client_urls.join(","));
+
+        let name = &member.name;
+        let clients = member.client_urls.join(",");
         let leads = *id == leader.id;
         say(format!(
             "{id}: name={name} peerURLs={peers} clientURLs={clients} isLeader={leads}"
@@ -59,6 +63,7 @@ async fn add(client: &Client, name: &str, url: &str) -> Result<(), Failure> {
     say(format!(
         "Added member named {name} with ID {id} to cluster\n"
     ));
+
     let members = client.members().await.map_err(Error::report)?;
     let cluster: Vec<String> = members
         .iter()
@@ -68,6 +73,7 @@ async fn add(client: &Client, name: &str, url: &str) -> Result<(), Failure> {
             urls.map(move |url| format!("{name}={url}"))
         })
         .collect();
+
     say(format!("ETCD_NAME={name:?}"));
     say(format!("ETCD_INITIAL_CLUSTER={:?}", cluster.join(",")));
     say("ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
@@ -86,6 +92,7 @@ async fn remove(client: &Client, id: &str) -> Result<(), Failure> {
         let text = format!("Couldn't find a member in the cluster with an ID of {id}.");
         return Err(fail(text));
     }
+
     let ask = HttpRequest::new(Method::DELETE, format!("/v2/members/{id}"));
     client.ask(ask).await.map_err(Error::report)?;
     say(format!("Removed member {id} from cluster"));
@@ -110,17 +117,20 @@ async fn health(line: &Line) -> Result<(), Failure> {
             return Err(error.end(SERVER_ERROR));
         }
     };
+
     loop {
         let mut healthy = 0;
         for member in &members {
             healthy += usize::from(is_healthy(&client, member).await);
         }
+
         let state = match healthy {
             0 => "unavailable",
             count if count == members.len() => "healthy",
             _ => "degraded",
         };
         say(format!("cluster is {state}"));
+
         if !line.is_on("forever") {
             return match state {
                 "healthy" => Ok(()),
@@ -143,6 +153,7 @@ async fn is_healthy(client: &Client, member: &Member) -> bool {
         ));
         return false;
     }
+
     for url in &member.client_urls {
         let page = client.page(url, "/health").await;
         let page = page.and_then(|page| {
@@ -164,6 +175,7 @@ async fn is_healthy(client: &Client, member: &Member) -> bool {
             )),
         }
     }
+
     let urls = member.client_urls.join(" ");
     say(format!(
         "member {id} is unreachable: [{urls}] are all unreachable"

@@ -62,6 +62,7 @@ impl<'a> Changes<'a> {
                 }
                 continue;
             }
+
             let answer = Answer::of(&reply).map_err(|error| bad_args(&error.to_string()))?;
             self.next = answer.node.modified_index + 1;
             return Ok(answer);
@@ -76,6 +77,7 @@ async fn watch(line: &Line, client: &Client) -> Result<(), Failure> {
         if change.node.dir {
             continue;
         }
+
         if line.is_on("recursive") {
             let text = format!("[{}] {}\n", change.action, change.node.key);
             kv_cmdline::write(text.as_bytes())?;
@@ -92,6 +94,7 @@ async fn execute(line: &Line, client: &Client) -> Result<(), Failure> {
     let (Some(key), Some(program)) = (words.pop_front(), words.pop_front()) else {
         return Err(bad_args("key and command to exec required"));
     };
+
     let mut changes = Changes::new(line, client, &key)?;
     loop {
         let change = changes.next().await?;
@@ -99,6 +102,7 @@ async fn execute(line: &Line, client: &Client) -> Result<(), Failure> {
             kv_cmdline::remark(format_args!("Ignored dir {} change", change.node.key));
             continue;
         }
+
         let mut command = Command::new(&program);
         command
             .args(&words)
@@ -109,6 +113,7 @@ async fn execute(line: &Line, client: &Client) -> Result<(), Failure> {
                 "ETCD_WATCH_MODIFIED_INDEX",
                 change.node.modified_index.to_string(),
             );
+
         // Wait for each command, so that its output and effects follow the order of the changes.
         let ended = command.status().await;
         ended.map_err(|error| fail(format!("exec: {program:?}: {}", os_text(&error))))?;

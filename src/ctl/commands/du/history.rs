@@ -29,6 +29,7 @@ pub(crate) async fn retention(client: &Client) -> Option<Retention> {
     let at = |wall_time_ms| client.revision_at(RevisionAtRequest { wall_time_ms });
     let period_ms = at(now).await.ok()?.keep_history_ms;
     let found = at(now.saturating_sub(period_ms)).await.ok()?;
+
     let age_ms = if found.oldest_time_ms == 0 {
         0
     } else {
@@ -55,6 +56,7 @@ pub(crate) async fn old_versions(
         Wanted::ChangesWithPrevious,
     )
     .await?;
+
     let bar = progress::count(Voice::Own, "history", (newest - oldest) as u64, "revisions");
     while let Some(batch) = events.next().await? {
         for event in &batch {

@@ -71,6 +71,7 @@ impl Du {
             ..keys.at(0)
         };
         let (mut usage, revision) = Usage::read(&client, request, prefix.len()).await?;
+
         let client = client.with_timeout(Some(context.command_timeout()?));
         // Ignore an error, because etcd returns the status only to root.
         let status = client.maintenance().status(StatusRequest {}).await.ok();
@@ -79,10 +80,12 @@ impl Du {
             .oldest
             .min(revision);
         let retention = history::retention(&client).await.unwrap_or_default();
+
         let in_use = status.as_ref().map_or(0, |status| status.db_size_in_use);
         let is_short =
             revision - oldest <= SHORT_HISTORY_REVISIONS && in_use <= SHORT_HISTORY_BYTES;
-        let old_bytes = if self.history || is_short || oldest == revision {
+        let reads_history = self.history || is_short || oldest == revision;
+        let old_bytes = if reads_history {
             usage
                 .add_history(&client, &prefix, (oldest, revision), retention)
                 .await
@@ -92,6 +95,7 @@ impl Du {
                 revision - oldest
             ))
         };
+
         let most = usize::try_from(self.limit).ok().filter(|limit| *limit > 0);
         let (rows, total) = usage.largest(most.unwrap_or(usize::MAX));
         let report = Report {
@@ -178,7 +182,8 @@ impl Usage {
         revisions: (i64, i64),
         retention: Retention,
     ) -> Result<OldBytes, String> {
-        let (mut usage, mut old) = (self.clone(), OldBytes::default());
+        let mut usage = self.clone();
+        let mut old = OldBytes::default();
         let add = |change: &KeyValue, bytes| {
             old.all += bytes;
             if !retention.period.is_zero() && change.mod_revision > retention.kept_after {
@@ -190,6 +195,7 @@ impl Usage {
                 sum.old_versions += 1;
             }
         };
+
         let read = history::old_versions(client, revisions, add).await;
         read.map_err(|error| error.to_string())?;
         *self = usage;
@@ -209,10 +215,12 @@ impl Usage {
         let mut rows: Vec<(String, Sum)> = self.0.into_iter().collect();
         let size = |sum: &Sum| sum.bytes + sum.old_bytes;
         rows.sort_by(|a, b| (size(&b.1), &a.0).cmp(&(size(&a.1), &b.0)));
+
         for (_, sum) in rows.split_off(most.min(rows.len())) {
             others.get_or_insert_default().add(sum);
         }
         rows.extend(others.map(|sum| (OTHERS.into(), sum)));
+
         let mut total = Sum::default();
         rows.iter().for_each(|(_, sum)| total.add(*sum));
         (rows, total)
@@ -242,9 +250,11 @@ impl Report {
     fn summary(&self) -> String {
         let mut text = "\n".to_string();
         if let Some(status) = &self.status {
-            let (all, used) = (size(status.db_size), size(status.db_size_in_use));
+            let all = size(status.db_size);
+            let used = size(status.db_size_in_use);
             text += &format!("The database has {all} on disk, of which {used} are in use.\n");
         }
+
         let freed = match &self.old_bytes {
             Ok(OldBytes { all: 0, .. }) => return text + "There are no old versions.\n",
             Ok(old) => {
@@ -263,6 +273,7 @@ impl Report {
                 format!("at most {}", size(rest))
             }
         };
+
         let which = if self.retention.period.is_zero() {
             "all old versions"
         } else {
@@ -281,10 +292,8 @@ impl Report {
 fn cost_of_history(old: OldBytes, Retention { period, age, .. }: Retention) -> String {
     let mut text = String::new();
     if !period.is_zero() {
-        let (period, kept) = (
-            SignedDuration::try_from(period).unwrap_or_default(),
-            human_size(old.kept),
-        );
+        let period = SignedDuration::try_from(period).unwrap_or_default();
+        let kept = human_size(old.kept);
         text += &format!(
             "--keep-history keeps the old versions of the last {period:#}: about {kept}.\n"
         );

@@ -44,6 +44,7 @@ impl Blame {
             let changes = Vec::from_iter(page.kvs.iter().map(|kv| (&kv.key[..], kv.mod_revision)));
             let origins = history::origins(&client, &changes).await?;
             has_keys |= !changes.is_empty();
+
             for (&(key, revision), origin) in changes.iter().zip(&origins) {
                 let origin = origin.as_ref();
                 if output.is_text {
@@ -60,6 +61,7 @@ impl Blame {
                 }
             }
             output.print(&mut table)?;
+
             if !next_page(&mut request, &page) {
                 break;
             }

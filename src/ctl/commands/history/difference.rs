@@ -38,17 +38,20 @@ pub(crate) fn difference(
     if old == new {
         return "    (the same value)\n".into();
     }
+
     let mut texts =
         [old, new].map(|value| value.map(|bytes| decoded(bytes).unwrap_or_else(|| plain(bytes))));
     if texts[0] == texts[1] {
         // The decoded values are equal, so compare the raw values to show how their encoding differs.
         texts = [old, new].map(|value| value.map(plain));
     }
+
     let [old, new] = texts
         .each_ref()
         .map(|text| Vec::from_iter(text.iter().flat_map(|text| text.split('\n'))));
     let deadline = Some(Instant::now() + DIFF_TIMEOUT);
     let edits = similar::capture_diff_slices_deadline(Algorithm::Myers, &old, &new, deadline);
+
     // The lines near a change, each with the number of its hunk.
     let mut lines = Vec::new();
     for (hunk, edits) in similar::group_diff_ops(edits, CONTEXT_LINES)
@@ -58,14 +61,17 @@ pub(crate) fn difference(
         let changes = edits.iter().flat_map(|edit| edit.iter_changes(&old, &new));
         lines.extend(changes.map(|change| (hunk, change.tag(), change.value())));
     }
+
     let [removed, added] = [ChangeTag::Delete, ChangeTag::Insert].map(|wanted| {
         let first = lines.iter().find(|(_, sign, _)| *sign == wanted);
         first.map_or("", |(_, _, line)| *line).chars()
     });
     let same = removed.zip(added).take_while(|(a, b)| a == b);
     let skipped = same.count().saturating_sub(CONTEXT_CHARS);
+
     let limit = terminal.map_or(usize::MAX, |_| MAX_SHOWN_LINES);
-    let (mut text, mut previous) = (String::new(), 0);
+    let mut text = String::new();
+    let mut previous = 0;
     for &(hunk, sign, line) in lines.iter().take(limit) {
         if hunk != previous {
             text += "    …\n";
@@ -73,6 +79,7 @@ pub(crate) fn difference(
         }
         text += &format_line(sign, line, skipped, terminal);
     }
+
     match lines.len().saturating_sub(limit) {
         0 => text,
         rest => text + &format!("    … and {}\n", kv_text::counted(rest, "more line")),
@@ -84,17 +91,20 @@ fn format_line(sign: ChangeTag, line: &str, skipped: usize, terminal: Option<Ter
     let width = terminal.map_or(usize::MAX, |terminal| terminal.width - "  + ".len());
     let is_cut = sign != ChangeTag::Equal && line.chars().count() > width.max(skipped);
     let skipped = if is_cut { skipped } else { 0 };
+
     let mut text = String::from(if skipped > 0 { "…" } else { "" });
     for letter in line.chars().skip(skipped).take(width.saturating_add(1)) {
-        if letter.is_control() || !(letter.is_ascii() || go::is_printable(letter)) {
-            text.extend(letter.escape_default());
-        } else {
+        let is_printable = !letter.is_control() && (letter.is_ascii() || go::is_printable(letter));
+        if is_printable {
             text.push(letter);
+        } else {
+            text.extend(letter.escape_default());
         }
     }
     if text.chars().count() > width {
         text = text.chars().take(width - 1).chain(['…']).collect();
     }
+
     let colour = match sign {
         ChangeTag::Delete => Colour::Error,
         ChangeTag::Insert => Colour::Success,
@@ -108,6 +118,7 @@ fn decoded(value: &[u8]) -> Option<String> {
     if kv_decode::is_packed(value) {
         kv_decode::unpack(value, MAX_DECODED_BYTES)?;
     }
+
     let mut buffer = vec![0; MAX_DECODED_BYTES];
     let mut text = io::Cursor::new(&mut buffer[..]);
     match kv_decode::decode(value)? {
@@ -124,7 +135,8 @@ fn plain(value: &[u8]) -> String {
         Ok(text) => text.into(),
         Err(_) if value.len() <= MAX_ESCAPED_BYTES => value.escape_ascii().to_string(),
         Err(_) => {
-            let (size, checksum) = (human_size(value.len() as u64), crc32c::crc32c(value));
+            let size = human_size(value.len() as u64);
+            let checksum = crc32c::crc32c(value);
             format!(
                 "({}, {size}, CRC-32C {checksum:08x})",
                 kv_decode::kind(value)

@@ -65,11 +65,13 @@ impl Log {
         }
         let action = self.action.as_deref().map(action).transpose()?;
         let most = limit(self.limit.unwrap_or(if since.is_some() { 0 } else { 20 }));
+
         let client = context.client().await?;
         let output = Output::open(context, &client).await?;
         if self.author.is_some() && !output.has_origins {
             return Err(format!("cannot use --author: {}", history::Error::NoTimes).into());
         }
+
         let filter = Filter {
             author: self.author,
             action,
@@ -80,6 +82,7 @@ impl Log {
             },
             ..Filter::new(Keys::prefix(&self.prefix.unwrap_or_default().into_vec()))
         };
+
         let bounds = history::bounds(&client, &filter.keys).await?;
         let wanted = revision_before(&client, since).await?;
         let after = wanted.max(bounds.oldest);
@@ -96,29 +99,33 @@ impl Log {
             let print = |revisions: &[Revision]| print(revisions, &output, &mut table, context);
             return follow(&client, &filter, (after, until), most, print).await;
         }
+
         let mut left = most;
         while left > 0 && until > after {
             let (page, next) = history::log(&client, &filter, after, until, left.min(PAGE)).await?;
             print(&page, &output, &mut table, context)?;
-            (until, left) = (next, left - page.len());
+            until = next;
+            left -= page.len();
         }
-        let notes = [
-            (left == most, "No changes were found.".into()),
-            (
-                left == most && action == Some(Action::Delete) && output.has_origins,
-                "To also show the keys that expired with their lease, omit --type.".into(),
-            ),
-            (
-                until > after,
-                format!("To show older changes, add --until={until}."),
-            ),
-            (
-                until <= after && wanted < after && after > 1,
-                format!("The changes up to revision {after} are compacted."),
-            ),
-        ];
-        for (_, note) in notes.iter().filter(|note| note.0 && output.is_text) {
-            kv_cmdline::remark(note);
+
+        if output.is_text {
+            let found_nothing = left == most;
+            let omits_expiries = action == Some(Action::Delete) && output.has_origins;
+            if found_nothing {
+                kv_cmdline::remark("No changes were found.");
+            }
+            if found_nothing && omits_expiries {
+                kv_cmdline::remark(
+                    "To also show the keys that expired with their lease, omit --type.",
+                );
+            }
+
+            let is_compacted = wanted < after && after > 1;
+            if until > after {
+                kv_cmdline::remark(format!("To show older changes, add --until={until}."));
+            } else if is_compacted {
+                kv_cmdline::remark(format!("The changes up to revision {after} are compacted."));
+            }
         }
         output.note_missing_origins();
         Ok(())
@@ -140,14 +147,18 @@ async fn follow(
     mut print: impl FnMut(&[Revision]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     if most != usize::MAX {
-        let (mut start, mut until, mut left) = (after.max(newest), newest, most);
+        let mut start = after.max(newest);
+        let mut until = newest;
+        let mut left = most;
         while left > 0 && until > after {
             let (page, next) = history::log(client, filter, after, until, left).await?;
             start = page.last().map_or(start, |last| last.revision - 1);
-            (until, left) = (next, left - page.len());
+            until = next;
+            left -= page.len();
         }
         after = start;
     }
+
     let mut feed = Feed::open(client, filter, after, None).await?;
     while let Some(revisions) = feed.next().await? {
         print(&revisions)?;
@@ -201,6 +212,7 @@ fn lines(revision: &Revision, output: &Output) -> Vec<String> {
         let prefix = output.name(&revision.common_prefix);
         return vec![format!("{verb} {prefix}* ({} keys)", revision.count)];
     }
+
     let line = |change: &KeyChange| {
         let line = format!("{} {}", change.action.name(), output.name(&change.key));
         match change.action {

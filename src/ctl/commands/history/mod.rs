@@ -69,8 +69,10 @@ impl Output {
         if is_limited && bytes.len() > MAX_SHOWN_BYTES {
             return self.name(&bytes[..MAX_SHOWN_BYTES]) + "…";
         }
+
         let quoted = go::quote(bytes);
-        if quoted.len() == bytes.len() + 2 && bytes.trim_ascii() == bytes {
+        let has_escapes = quoted.len() != bytes.len() + 2;
+        if !has_escapes && bytes.trim_ascii() == bytes {
             String::from_utf8_lossy(bytes).into_owned()
         } else {
             quoted

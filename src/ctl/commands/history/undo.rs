@@ -74,10 +74,12 @@ pub(crate) struct Undo {
 
 impl Undo {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let (keys, to) = (self.keys()?, point("to", self.to.as_deref())?);
+        let keys = self.keys()?;
+        let to = point("to", self.to.as_deref())?;
         let until = point("until", self.until.as_deref())?;
         let client = context.client().await?;
         let output = Output::open(context, &client).await?;
+
         let at = |point| history::revision_at(&client, point);
         let target = match (to, until, self.revision) {
             (Some(to), Some(until), _) => Target::Between(at(to).await?, at(until).await?),
@@ -85,6 +87,7 @@ impl Undo {
             (.., Some(revision)) => Target::Revert(revision),
             _ => Target::Revert(last_change(&client, &keys.key).await?),
         };
+
         let undo = history::Undo {
             keys,
             target,
@@ -94,6 +97,7 @@ impl Undo {
         let spinner = progress::time(context.voice, "comparing the revisions".into());
         let plan = history::plan(&client, &undo, 0).await?;
         drop(spinner);
+
         let resolved = match target {
             Target::Between(first, last) => vec![(to, first), (until, last)],
             _ => vec![(to, plan.to)],
@@ -105,6 +109,7 @@ impl Undo {
                 context.line(format!("{time} is revision {revision}."))?;
             }
         }
+
         if plan.is_unrelated {
             return Err(Failure::error(
                 "nothing to undo: these keys did not change then; `kv log` lists the changes",
@@ -123,6 +128,7 @@ impl Undo {
         context: &mut Context,
     ) -> Result<(), Failure> {
         let writes = !self.dry_run && !plan.steps.is_empty();
+
         // Limit the suggested retry command to the previewed revisions, so that it does not undo later writes of other
         // clients.
         let remainder = match undo.target {
@@ -133,6 +139,7 @@ impl Undo {
         if self.without_lease {
             again = again.replacen("kv undo", "kv undo --without-lease", 1);
         }
+
         let most = if self.dry_run {
             usize::MAX
         } else {
@@ -143,6 +150,7 @@ impl Undo {
         if output.is_text {
             context.write(preview.as_bytes())?;
         }
+
         if writes && !self.yes {
             let is_shown = output.is_text && output.terminal.is_some();
             confirm(if is_shown { "" } else { &preview }, context)?;
@@ -152,6 +160,7 @@ impl Undo {
         } else {
             None
         };
+
         if !output.is_text {
             context.print(&Record(&|style| json(plan, revision, style)))?;
         } else if let Some(revision) = revision {
@@ -160,7 +169,9 @@ impl Undo {
                 "Changed {changed}. The revision is now {revision}."
             ))?;
         }
-        if plan.steps.is_empty() && !plan.skipped.is_empty() && !self.dry_run {
+
+        let skipped_all = plan.steps.is_empty() && !plan.skipped.is_empty();
+        if skipped_all && !self.dry_run {
             Err(Failure::error("nothing was undone: all keys were skipped"))
         } else {
             Ok(())
@@ -171,6 +182,7 @@ impl Undo {
         check_range_flags(self.prefix, self.from_key)?;
         let key = self.key.clone().unwrap_or_default();
         let (key, end) = key_range(key, self.range_end.clone(), self.prefix, self.from_key)?;
+
         let problem = match (&self.to, self.revision) {
             (None, _) if self.until.is_some() => "--until needs --to",
             (Some(_), Some(_)) => "--to and --revision exclude each other: choose one",
@@ -210,6 +222,7 @@ async fn list(
     let Some(first) = all().next() else {
         return Ok(String::new());
     };
+
     let mut text = match target {
         Target::To(revision) | Target::Between(revision, _) => {
             format!("Return to revision {revision}:\n")
@@ -224,6 +237,7 @@ async fn list(
             )
         }
     };
+
     for effect in Effect::ALL {
         let mut steps = all().filter(|step| step.effect == effect);
         for step in steps.by_ref().take(most) {
@@ -255,6 +269,7 @@ fn summary(plan: &Plan, most: usize, again: &str) -> String {
             plan.to
         );
     }
+
     let count = |effect| all().filter(|step| step.effect == effect).count();
     let mut text = String::new();
     if Effect::ALL.into_iter().any(|effect| count(effect) > most) {
@@ -306,6 +321,7 @@ async fn apply(
         done = steps;
         bar.set_position(steps as u64);
     });
+
     applied.await.map_err(|error| {
         // After a timeout or a lost connection, the last transaction may have been applied.
         let certain = if error == history::Error::Changed {
@@ -348,11 +364,13 @@ fn command(context: &Context, keys: &Keys, target: Target) -> String {
         [0] => (" --from-key", &[&keys.key]),
         end => ("", &[&keys.key, end]),
     };
+
     let target = match target {
         Target::To(revision) => format!("--to={revision}"),
         Target::Between(to, until) => format!("--to={to} --until={until}"),
         Target::Revert(revision) => format!("--revision={revision}"),
     };
+
     let dashes = if words.iter().any(|word| word.starts_with(b"-")) {
         " --"
     } else {
@@ -363,6 +381,7 @@ fn command(context: &Context, keys: &Keys, target: Target) -> String {
             .iter()
             .map(|word| format!(" {}", quote_bytes_for_shell(word))),
     );
+
     format!(
         "kv undo{} {target}{flag}{dashes}{words}",
         context.connection_flags()

@@ -45,12 +45,15 @@ impl History {
         let mut table =
             output.table(&[Name("CHANGE"), Text("VALUE"), Number("SIZE"), Name("LEASE")]);
 
-        let (mut until, mut left) = (0, limit(self.limit));
+        let mut until = 0;
+        let mut left = limit(self.limit);
         let last_page = loop {
             let page = history::versions(&client, &key, until, left.min(PAGE)).await?;
             for version in &page.versions {
                 let separator = if until == 0 { "" } else { "\n" };
-                (until, left) = (version.revision - 1, left - 1);
+                until = version.revision - 1;
+                left -= 1;
+
                 if !output.is_text {
                     print_record(context, &|style| json(version, style))?;
                     continue;
@@ -59,6 +62,7 @@ impl History {
                     add_row(&mut table, version, &output, style);
                     continue;
                 }
+
                 let is_known = until >= page.bounds.oldest;
                 let before = if is_known {
                     history::read(&client, &key, until).await?
@@ -114,10 +118,9 @@ fn text(version: &Version, before: Option<KeyValue>, output: &Output) -> String 
             change += &format!(", lease {}", go::lease_id(kv.lease));
         }
     }
-    let (old, new) = (
-        before.as_ref().map(|kv| &kv.value[..]),
-        kv.map(|kv| &kv.value[..]),
-    );
+
+    let old = before.as_ref().map(|kv| &kv.value[..]);
+    let new = kv.map(|kv| &kv.value[..]);
     let title = Terminal::paint(output.terminal, Colour::Bold, &title);
     format!(
         "{title}: {change}\n{}",

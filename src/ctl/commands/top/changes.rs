@@ -51,6 +51,7 @@ impl Changes {
         let counts = std::mem::take(&mut *self.counts.lock());
         let mut counts: Vec<(String, Traffic)> = counts.into_iter().collect();
         counts.sort_by(|a, b| (b.1, &a.0).cmp(&(a.1, &b.0)));
+
         let row = |(prefix, traffic): (String, Traffic)| {
             vec![traffic.changes.into(), traffic.bytes.into(), prefix.into()]
         };

@@ -18,6 +18,7 @@ pub(crate) fn members(cluster: &Cluster) -> Sheet {
     };
     let alive = cluster.alive().map(|(node, _)| node);
     let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
+
     Sheet {
         name: "members",
         figures: &[
@@ -55,6 +56,7 @@ fn figures(cluster: &Cluster, node: &MemberProbe, status: &StatusResponse) -> Ve
             .quantile_of_at_least(1.0, name, 0.99, &node.before);
         Value::from(seconds)
     };
+
     let newest = cluster.alive().map(|(_, status)| status.raft_index).max();
     let behind = newest
         .unwrap_or_default()
@@ -90,6 +92,7 @@ pub(crate) fn clients(cluster: &Cluster) -> Sheet {
     if nodes().any(|node| node.metrics.has_prefix("etcd_") && !node.is_kv()) {
         return methods(cluster);
     }
+
     let row = |load: Load| {
         vec![
             load.client.into(),
@@ -101,6 +104,7 @@ pub(crate) fn clients(cluster: &Cluster) -> Sheet {
             load.rejected.into(),
         ]
     };
+
     Sheet {
         name: "clients",
         figures: &[
@@ -118,7 +122,8 @@ pub(crate) fn clients(cluster: &Cluster) -> Sheet {
 
 /// Returns the requests per second of each method that was ever called, including those on streams.
 fn methods(cluster: &Cluster) -> Sheet {
-    let (metric, label) = ("grpc_server_msg_received_total", "grpc_method");
+    let metric = "grpc_server_msg_received_total";
+    let label = "grpc_method";
     let mut rates: HashMap<String, f64> = HashMap::new();
     for (node, _) in cluster.alive() {
         let now = node.metrics.by_label(metric, label);
@@ -131,6 +136,7 @@ fn methods(cluster: &Cluster) -> Sheet {
             *rates.entry(name).or_default() += calls - earlier;
         }
     }
+
     let mut rates: Vec<(String, f64)> = rates.into_iter().collect();
     rates.sort_by(|a, b| b.1.total_cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
     let row = |(method, rate): (String, f64)| vec![rate.into(), method.into()];

@@ -126,6 +126,7 @@ async fn poll(config: &Config, login: Option<Login>) -> (Cluster, Option<Login>)
         Some(login) => login,
         None => (logged_in(config).await, Instant::now()),
     };
+
     let cluster = Cluster::sample(&login.0).await;
     if cluster.alive().next().is_none() {
         tokio::time::sleep(RETRY_INTERVAL).await;

@@ -35,6 +35,7 @@ pub(super) async fn run(variables: Variables, context: &mut Context) -> Result<(
         .watch();
     let mut lines = lines(context)?;
     let mut watches = task::Set::default();
+
     loop {
         let line = tokio::select! {
             line = lines.recv() => line,
@@ -48,6 +49,7 @@ pub(super) async fn run(variables: Variables, context: &mut Context) -> Result<(
         let Some(line) = line else {
             return Err(Failure::input("error reading watch request line: EOF"));
         };
+
         match instruction(&line, &variables)? {
             Instruction::Watch(request, command) => {
                 let printer = Printer::new(&request, context)?;
@@ -88,6 +90,7 @@ fn instruction(line: &[u8], variables: &Variables) -> Result<Instruction, Failur
             "Invalid command: {line} (watch and progress supported)"
         )));
     };
+
     match &name[..] {
         b"watch" if words.len() < 2 && variables.key.is_empty() => Ok(Instruction::Invalid(
             format!("Invalid command {line} (command type or key is not provided)"),

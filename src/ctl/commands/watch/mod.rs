@@ -58,6 +58,7 @@ impl Watch {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let range = &self.words[..context.dash.unwrap_or(self.words.len())];
         parse::limit_words(context.voice, "kv ctl watch", range, 0..=2)?;
+
         let variables = Variables {
             key: context.variable("ETCDCTL_WATCH_KEY").to_string(),
             range_end: context.variable("ETCDCTL_WATCH_RANGE_END").to_string(),
@@ -68,9 +69,11 @@ impl Watch {
                 go::quote(variables.range_end.as_bytes())
             )));
         }
+
         if self.interactive {
             return interactive::run(variables, context).await;
         }
+
         let (words, command) = self.words(context.dash, &variables)?;
         let request = self.request(words).map_err(Failure::args)?;
         let stream = context
@@ -78,6 +81,7 @@ impl Watch {
             .await?
             .with_required_leader()
             .watch();
+
         let printer = Printer::new(&request, context)?;
         let watcher = stream.start(request)?;
         printer.follow(watcher, command).await?;
@@ -100,9 +104,11 @@ impl Watch {
                 "bad number of arguments (found separator --, but no commands)",
             ));
         }
-        if variables.key.is_empty() && words.is_empty() && command.is_empty() {
+        let has_key = !variables.key.is_empty() || !words.is_empty();
+        if !has_key && command.is_empty() {
             return Err(Failure::args(BAD_NUMBER));
         }
+
         if !variables.key.is_empty() {
             if !words.is_empty() {
                 return Err(Failure::args(
@@ -129,6 +135,7 @@ impl Watch {
             [key, ..] if self.prefix => (key.clone(), prefix_end(key)),
             [key, ..] => (key.clone(), Vec::new()),
         };
+
         Ok(WatchCreateRequest {
             key,
             range_end,

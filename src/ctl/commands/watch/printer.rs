@@ -63,6 +63,7 @@ impl Printer {
             if let Some(reason) = &reason {
                 kv_cmdline::remark(format_args!("watch was canceled ({reason})"));
             }
+
             // If a watch is rejected at creation, etcd's client discards everything but the reason.
             let response = if response.created && response.canceled {
                 WatchResponse::default()
@@ -70,9 +71,11 @@ impl Printer {
                 response
             };
             let revision = response.header.unwrap_or_default().revision;
-            if reason.is_none() && response.events.is_empty() && revision != 0 {
+            let is_progress = reason.is_none() && response.events.is_empty() && revision != 0;
+            if is_progress {
                 self.reporter.note(format!("progress notify: {revision}"))?;
             }
+
             let shown = Shown {
                 canceled: reason.is_some(),
                 response,
@@ -83,6 +86,7 @@ impl Printer {
                     run(&command, event, revision).await?;
                 }
             }
+
             if reason.is_some() {
                 return Ok(());
             }
@@ -153,6 +157,7 @@ async fn run(command: &[OsString], event: &Event, revision: i64) -> Result<(), F
         .stdin(std::process::Stdio::null())
         .status()
         .await;
+
     let problem = match child {
         Ok(status) if status.success() => return Ok(()),
         Ok(status) => exit_text(status),
