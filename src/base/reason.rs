@@ -50,7 +50,8 @@ macro_rules! reason {
 
 impl Reason {
     pub fn new(cause: impl Into<Option<LocalCause>>, text: impl Into<String>) -> Reason {
-        let (text, cause) = (text.into(), cause.into());
+        let text = text.into();
+        let cause = cause.into();
         Reason { text, cause }
     }
 

@@ -152,6 +152,7 @@ pub fn pages(view: &dyn View, table: Table) -> impl Iterator<Item = Result<Vec<P
         pairs: 1024,
         bytes: 1 << 20,
     };
+
     let mut from = Some(Vec::new());
     std::iter::from_fn(move || {
         let page = view.scan_page(table, &from.take()?, None, PAGE);
