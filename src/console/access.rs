@@ -37,13 +37,8 @@ pub(crate) async fn check_login(call: &Call) -> Result<()> {
         serializable: true,
         ..Keys::one(&[0]).count_at(0)
     };
-    match call
-        .client
-        .with_timeout(Some(SESSION_TIMEOUT))
-        .kv()
-        .range(request)
-        .await
-    {
+    let client = call.client.with_timeout(Some(SESSION_TIMEOUT));
+    match client.kv().range(request).await {
         Err(error) if !error.is(ApiError::PermissionDenied) => Err(error.into()),
         _ => Ok(()),
     }
@@ -52,10 +47,13 @@ pub(crate) async fn check_login(call: &Call) -> Result<()> {
 /// Describes the console, the server and the user. Fields whose value cannot be determined are null.
 pub(crate) async fn session(call: &Call) -> Result<Value> {
     check_login(call).await?;
+
     let client = call.client.with_timeout(Some(SESSION_TIMEOUT));
-    let (auth, maintenance) = (client.auth(), client.maintenance());
+    let auth = client.auth();
+    let maintenance = client.maintenance();
     // The user name is only displayed and used to list permissions. The auth token decides what the user can do.
     let user = call.config.user.clone().filter(|name| !name.is_empty());
+
     let all = Keys::all();
     let (status, times, bounds, enabled, users, prefixes) = tokio::join!(
         maintenance.status(StatusRequest {}),
@@ -65,16 +63,21 @@ pub(crate) async fn session(call: &Call) -> Result<Value> {
         auth.user_list(AuthUserListRequest {}),
         readable_prefixes(&auth, user.as_deref()),
     );
+
     let is_kv = !times
         .as_ref()
         .is_err_and(|error| error.code() == tonic::Code::Unimplemented);
     let is_root = !users.is_err_and(|error| error.is(ApiError::PermissionDenied));
     // etcd 3.4 cannot report whether authentication is enabled, and etcd 3.5 reports it only to root.
     let has_auth = enabled.map_or(!is_root || user.is_some(), |response| response.enabled);
-    let (status, times, bounds) = (status.ok(), times.ok(), bounds.ok());
+
+    let status = status.ok();
+    let times = times.ok();
+    let bounds = bounds.ok();
     let header = status.as_ref().and_then(|status| status.header);
     let header = header.or(times.as_ref().and_then(|times| times.header));
     let revision = header.map(|header| header.revision);
+
     Ok(json!({
         "write": call.is_writable,
         "endpoints": call.config.endpoints,
@@ -97,6 +100,7 @@ async fn readable_prefixes(auth: &Auth, user: Option<&str>) -> kv_client::Result
     let Some(user) = user else {
         return Ok(Vec::new());
     };
+
     let mut prefixes = Vec::new();
     for role in roles_of(auth, user)
         .await?
@@ -108,6 +112,7 @@ async fn readable_prefixes(auth: &Auth, user: Option<&str>) -> kv_client::Result
         prefixes.extend(readable.filter_map(|permission| prefix_of(&permission).map(escape)));
         prefixes.truncate(MAX_PERMISSIONS);
     }
+
     prefixes.sort();
     prefixes.dedup();
     Ok(prefixes)
@@ -142,6 +147,7 @@ fn describe(permission: &Permission) -> Value {
         [0] => "from",
         _ => "range",
     };
+
     json!({
         "type": permission.perm_type().as_str_name().to_lowercase(),
         "kind": kind,
@@ -151,11 +157,15 @@ fn describe(permission: &Permission) -> Value {
 }
 
 pub(crate) async fn users_and_roles(call: &Call) -> Result<Value> {
-    let (auth, deadline) = (call.client.auth(), Instant::now() + LIST_TIME);
+    let auth = call.client.auth();
+    let deadline = Instant::now() + LIST_TIME;
     let user_names = auth.user_list(AuthUserListRequest {}).await?.users;
     let role_names = auth.role_list(AuthRoleListRequest {}).await?.roles;
     let enabled = auth.status(AuthStatusRequest {}).await;
-    let (mut users, mut roles, mut left) = (Vec::new(), Vec::new(), MAX_PERMISSIONS);
+
+    let mut users = Vec::new();
+    let mut roles = Vec::new();
+    let mut left = MAX_PERMISSIONS;
     for name in role_names.iter().take_while(|_| Instant::now() < deadline) {
         let permissions = permissions_of(&auth, name).await?;
         let Some(rest) = left.checked_sub(permissions.len()) else {
@@ -164,9 +174,11 @@ pub(crate) async fn users_and_roles(call: &Call) -> Result<Value> {
         left = rest;
         roles.push(json!({ "name": name, "permissions": Vec::from_iter(permissions.iter().map(describe)) }));
     }
+
     for name in user_names.iter().take_while(|_| Instant::now() < deadline) {
         users.push(json!({ "name": name, "roles": roles_of(&auth, name).await? }));
     }
+
     Ok(json!({
         "enabled": enabled.map_or(call.client.login_token().is_some(), |response| response.enabled),
         "truncated": users.len() < user_names.len() || roles.len() < role_names.len(),

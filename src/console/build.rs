@@ -9,6 +9,7 @@ const PAGE: &str = "page";
 /// Writes a Rust expression with the name and the content of each file of the console's page.
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={PAGE}");
+
     let mut rows = Vec::new();
     for entry in fs::read_dir(PAGE)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
@@ -20,6 +21,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             rows.push(format!("({name:?}, include_bytes!({path})),"));
         }
     }
+
     rows.sort();
     let out = PathBuf::from(env::var("OUT_DIR")?).join("page.rs");
     Ok(fs::write(out, format!("&[{}]", rows.concat()))?)

@@ -43,10 +43,12 @@ impl Charts {
     /// Adds one point to the charts of each given member. Call it every [`SAMPLE_INTERVAL`].
     pub(crate) async fn sample(&self, members: Vec<(String, Endpoint)>) {
         let mut scraped = BTreeMap::from_iter(join_all(members.into_iter().map(scrape)).await);
-        let (all, time) = (&mut *self.0.lock(), Timestamp::now().as_millisecond());
+        let all = &mut *self.0.lock();
+        let time = Timestamp::now().as_millisecond();
         for name in scraped.keys() {
             all.entry(name.clone()).or_default();
         }
+
         all.retain(|name, series| {
             let now = scraped.remove(name).flatten();
             if let Some((before, now)) = series.previous.as_ref().zip(now.as_ref()) {
@@ -87,6 +89,7 @@ impl Point {
         };
         let ms = |name, share| Some(now.quantile_of_at_least(1.0, name, share, before)? * 1000.0);
         let writes = rate("etcd_mvcc_put_total").zip(rate("etcd_mvcc_delete_total"));
+
         Point {
             time,
             requests: rate("grpc_server_msg_received_total"),

@@ -73,6 +73,7 @@ pub(crate) async fn versions(call: &Call) -> Result<Value> {
             "origin": values::origin(version.origin.as_ref()),
         })
     });
+
     let last = page.versions.last().filter(|_| page.more);
     Ok(json!({
         "versions": Vec::from_iter(versions),
@@ -111,13 +112,15 @@ fn commit(revision: &Revision) -> Value {
 }
 
 pub(crate) async fn log(call: &Call) -> Result<Value> {
-    let (filter, deadline) = (filter(call), Instant::now() + WORK_TIME);
+    let filter = filter(call);
+    let deadline = Instant::now() + WORK_TIME;
     let bounds = history::bounds(&call.client, &filter.keys).await?;
     let mut until = call
         .params
         .cursor_number()?
         .unwrap_or(i64::MAX)
         .min(bounds.newest);
+
     let mut found: Vec<Revision> = Vec::new();
     while until > bounds.oldest {
         let after = bounds.oldest.max(until - LOG_WINDOW_REVISIONS);
@@ -125,12 +128,14 @@ pub(crate) async fn log(call: &Call) -> Result<Value> {
         let (page, next) = history::log(&call.client, &filter, after, until, limit).await?;
         found.extend(page);
         until = next;
+
         let bytes: usize = found.iter().map(Revision::bytes).sum();
         let is_full = next > after || found.len() >= PAGE_ITEMS || bytes > filter.max_bytes;
         if is_full || Instant::now() > deadline {
             break;
         }
     }
+
     Ok(json!({
         "revision": bounds.newest,
         "commits": Vec::from_iter(found.iter().map(commit)),
@@ -142,12 +147,15 @@ pub(crate) async fn log(call: &Call) -> Result<Value> {
 /// Returns the changes after a revision. If there are none yet, waits for the next ones.
 pub(crate) async fn changes(call: &Call) -> Result<Value> {
     let after = required(call.params.after.filter(|after| *after > 0), "after")?;
-    let (client, filter) = (&call.client, filter(call));
+    let client = &call.client;
+    let filter = filter(call);
+
     let probe = Keys::one(&filter.keys.key).count_at(0);
     let header = client.kv().range(probe).await?.header;
     // The browser's next poll continues after `reached`, even if no matching key has changed. Otherwise each poll would
     // read the same revisions again.
     let mut reached = header.unwrap_or_default().revision;
+
     let start = after.max(reached - LOG_WINDOW_REVISIONS);
     let (mut found, mut has_gap) =
         match history::log(client, &filter, start, reached, MAX_LIVE_REVISIONS).await {
@@ -156,11 +164,13 @@ pub(crate) async fn changes(call: &Call) -> Result<Value> {
             Err(error) => return Err(error.into()),
         };
     found.reverse();
+
     if found.is_empty() && !has_gap {
         let next = tokio::time::timeout(POLL_TIME, next_changes(call, &filter, reached)).await;
         found = next.unwrap_or(Ok(Vec::new()))?;
         reached = found.last().map_or(reached, |last| last.revision);
     }
+
     has_gap |= found.len() >= MAX_LIVE_REVISIONS;
     let newest = &found[found.len().saturating_sub(MAX_LIVE_REVISIONS)..];
     Ok(
@@ -180,7 +190,8 @@ async fn next_changes(call: &Call, filter: &Filter, after: i64) -> Result<Vec<Re
 }
 
 async fn target(call: &Call) -> Result<Target> {
-    let (client, params) = (&call.client, &call.params);
+    let client = &call.client;
+    let params = &call.params;
     Ok(match (params.revert, &params.to) {
         (Some(revision), _) => Target::Revert(revision),
         (None, Some(Point::Revision(revision))) => Target::To(*revision),
@@ -202,7 +213,8 @@ async fn target(call: &Call) -> Result<Target> {
 
 /// Plans an undo for the data at revision `at`.
 async fn plan(call: &Call, at: i64) -> Result<Plan> {
-    let (keys, target) = (call.params.keys()?, target(call).await?);
+    let keys = call.params.keys()?;
+    let target = target(call).await?;
     let undo = Undo {
         keys,
         target,
@@ -217,11 +229,14 @@ pub(crate) async fn plan_undo(call: &Call) -> Result<Value> {
     let count = |steps: &[Step], effect| steps.iter().filter(|step| step.effect == effect).count();
     let list = |steps: &[Step]| {
         let steps = steps.iter().take(LISTED_STEPS).map(|step| {
-            let (key, verb, reason) = (abbreviate(&step.key), step.verb(), step.reason());
+            let key = abbreviate(&step.key);
+            let verb = step.verb();
+            let reason = step.reason();
             json!({ "text": format!("{verb} {key} ({reason})"), "key": key, "action": verb, "reason": reason })
         });
         Vec::from_iter(steps)
     };
+
     Ok(json!({
         "to": plan.to,
         "revision": plan.at,
@@ -258,11 +273,13 @@ pub(crate) async fn apply_undo(call: &Call) -> Result<Value> {
     let is_fixed = params.revert.is_some() || matches!(params.to, Some(Point::Revision(_)));
     required(is_fixed.then_some(()), "to")?;
     let previewed = required(params.fingerprint.as_ref(), "fingerprint")?;
+
     let plan = plan(call, at).await?;
     if fingerprint(&plan) != *previewed {
         let message = "a lease has ended since the preview; no key was written";
         return Err(Error::new(Code::Conflict, message));
     }
+
     let mut applied = 0;
     let report = |done, _| {
         applied = done;
@@ -271,8 +288,10 @@ pub(crate) async fn apply_undo(call: &Call) -> Result<Value> {
         }
     };
     let revision = plan.apply(&call.client, report).await;
+
     let revision = revision.map_err(|error| {
-        let (Error { code, message }, all) = (error.into(), plan.steps.len());
+        let Error { code, message } = error.into();
+        let all = plan.steps.len();
         Error::new(
             code,
             format!("{message}; {applied} of {all} keys were written"),

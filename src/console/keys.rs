@@ -83,12 +83,16 @@ fn pages(call: &Call) -> Pages {
 /// Each range response counts the keys from its start to the end of the prefix. The difference between these counts for
 /// two adjacent folders is the number of keys in the first one. So counting needs no extra requests.
 pub(crate) async fn tree(call: &Call) -> Result<Value> {
-    let (prefix, separator) = (call.params.prefix(), separator(&call.params)?);
+    let prefix = call.params.prefix();
+    let separator = separator(&call.params)?;
     let limit = call.params.limit.unwrap_or(ITEMS).clamp(1, MAX_ITEMS);
-    let (mut scan, deadline) = (pages(call).keys_only(limit + 1), Instant::now() + WORK_TIME);
+    let mut scan = pages(call).keys_only(limit + 1);
+    let deadline = Instant::now() + WORK_TIME;
+
     // For each folder or key: its JSON description, and the number of keys from its first key to the end of the prefix.
     let mut children: Vec<(Child, Value, i64)> = Vec::new();
-    let (mut bytes, mut is_full) = (0, false);
+    let mut bytes = 0;
+    let mut is_full = false;
     let is_complete = loop {
         let page = scan.page().await?;
         for (at, kv) in page.kvs.iter().enumerate() {
@@ -101,25 +105,30 @@ pub(crate) async fn tree(call: &Call) -> Result<Value> {
                     values::entry(kv, false)
                 };
                 children.push((child, item, page.count - at as i64));
-                is_full = children.len() > limit || children.len() > 1 && bytes > super::CALL_BYTES;
+                let is_too_large = children.len() > 1 && bytes > super::CALL_BYTES;
+                is_full = children.len() > limit || is_too_large;
             }
         }
+
         let Some((last, ..)) = children.last() else {
             break true;
         };
         if is_full {
             break false;
         }
-        if !page.more || last.is_folder && !scan.skip(&last.key) {
+        let is_at_end = !page.more || last.is_folder && !scan.skip(&last.key);
+        if is_at_end {
             break true;
         }
         if children.len() > 1 && Instant::now() >= deadline {
             break false;
         }
     };
+
     let total = children.first().map_or(0, |first| first.2);
     // The last folder's key count is not known yet, so the next response starts with that folder.
     let next = children.pop_if(|_| !is_complete);
+
     let mut later = next.as_ref().map_or(0, |next| next.2);
     let mut items = Vec::new();
     for (child, mut item, from_here) in children.into_iter().rev() {
@@ -130,6 +139,7 @@ pub(crate) async fn tree(call: &Call) -> Result<Value> {
         later = from_here;
     }
     items.reverse();
+
     let cursor = next.map(|next| escape(&next.0.key));
     Ok(json!({ "revision": scan.revision(), "total": total, "items": items, "cursor": cursor }))
 }
@@ -146,14 +156,18 @@ async fn visit_keys(
     } else {
         pages(call)
     };
-    let (mut scanned, deadline) = (0, Instant::now() + WORK_TIME);
+
+    let mut scanned = 0;
+    let deadline = Instant::now() + WORK_TIME;
     loop {
         let page = scan.page().await?;
         let stop = page.kvs.iter().position(|kv| !visit(kv));
         let visited = stop.map_or(page.kvs.len(), |at| at + 1);
         let remaining = page.count - visited as i64;
         scanned += visited;
-        if remaining <= 0 || stop.is_some() || Instant::now() >= deadline {
+
+        let is_done = remaining <= 0 || stop.is_some();
+        if is_done || Instant::now() >= deadline {
             let next = page
                 .kvs
                 .get(visited)
@@ -175,8 +189,10 @@ pub(crate) async fn search(call: &Call) -> Result<Value> {
             .windows(query.len())
             .any(|window| window.eq_ignore_ascii_case(query))
     };
+
     let in_values = call.params.values == Some(true);
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut bytes = 0;
     let visit = |kv: &KeyValue| {
         if contains(&kv.key) || contains(&kv.value) {
             items.push(values::entry(kv, in_values));
@@ -184,6 +200,7 @@ pub(crate) async fn search(call: &Call) -> Result<Value> {
         }
         items.len() < ITEMS && bytes < super::CALL_BYTES
     };
+
     let mut found = visit_keys(call, !in_values, visit).await?;
     found["items"] = items.into();
     Ok(found)
@@ -211,14 +228,17 @@ impl Usage {
 /// Sums the sizes of keys and values for each folder or key directly below a prefix. One call may scan only some of the
 /// keys. The browser adds up the results of several calls.
 pub(crate) async fn usage(call: &Call) -> Result<Value> {
-    let (prefix, separator) = (call.params.prefix(), separator(&call.params)?);
-    let (mut children, mut others) = (Vec::<(Child, Usage)>::new(), Usage::default());
+    let prefix = call.params.prefix();
+    let separator = separator(&call.params)?;
+    let mut children = Vec::<(Child, Usage)>::new();
+    let mut others = Usage::default();
     let mut keep_largest = |children: &mut Vec<(Child, Usage)>| {
         children.sort_by_key(|(_, usage)| Reverse(usage.bytes));
         children
             .drain(ITEMS.min(children.len())..)
             .for_each(|(_, usage)| others.add(usage));
     };
+
     let visit = |kv: &KeyValue| {
         let child = Child::of(&kv.key, prefix, separator);
         if children.last().is_none_or(|last| last.0 != child) {
@@ -227,18 +247,21 @@ pub(crate) async fn usage(call: &Call) -> Result<Value> {
             }
             children.push((child, Usage::default()));
         }
-        let (count, bytes, writes) = (1, kv.key.len() + kv.value.len(), kv.version);
+
         let (child, usage) = children.last_mut().expect("pushed above");
         usage.add(Usage {
-            count,
-            bytes,
-            writes,
+            count: 1,
+            bytes: kv.key.len() + kv.value.len(),
+            writes: kv.version,
         });
+
         // Stop the scan at a very long key, so that the response stays small.
         child.key.len() <= super::CALL_BYTES / MAX_ITEMS * 4
     };
+
     let mut found = visit_keys(call, false, visit).await?;
     keep_largest(&mut children);
+
     let items = children
         .iter()
         .map(|(child, usage)| child.add_to(usage.to_json(), prefix));
@@ -264,6 +287,7 @@ pub(crate) async fn get(call: &Call) -> Result<Value> {
             json!({ "revision": revision, "entry": null, "value": null, "origin": null, "ttl": null }),
         );
     };
+
     let origins = history::origins(&call.client, &[(&kv.key[..], kv.mod_revision)]).await?;
     let request = LeaseTimeToLiveRequest {
         id: kv.lease,
@@ -273,6 +297,7 @@ pub(crate) async fn get(call: &Call) -> Result<Value> {
         0 => None,
         _ => call.client.lease().time_to_live(request).await.ok(),
     };
+
     Ok(json!({
         "revision": revision,
         "entry": values::entry(&kv, true),
@@ -285,15 +310,14 @@ pub(crate) async fn get(call: &Call) -> Result<Value> {
 /// Writes a key if it still has the revision that the user saw. The key keeps its lease.
 pub(crate) async fn put(call: &Call) -> Result<Value> {
     let params = &call.params;
-    let (key, seen) = (
-        params.key()?,
-        required(params.mod_revision, "mod_revision")?,
-    );
+    let key = params.key()?;
+    let seen = required(params.mod_revision, "mod_revision")?;
     let value = match (&params.text, &params.base64) {
         (Some(text), None) => text.clone().into_bytes(),
         (None, Some(encoded)) => required(BASE64_STANDARD.decode(encoded).ok(), "base64")?,
         _ => return Err(Error::invalid("this call needs either text or base64")),
     };
+
     let put = Request::RequestPut(PutRequest {
         ignore_lease: seen != 0,
         ..PutRequest::new(key, value)
@@ -304,7 +328,8 @@ pub(crate) async fn put(call: &Call) -> Result<Value> {
 
 /// Deletes a key if it still has the revision that the user saw, or a prefix if no key in it is newer than that.
 pub(crate) async fn delete(call: &Call) -> Result<Value> {
-    let (params, keys) = (&call.params, call.params.keys()?);
+    let params = &call.params;
+    let keys = call.params.keys()?;
     let condition = match params.key {
         Some(_) => (
             CompareResult::Equal,
@@ -315,8 +340,10 @@ pub(crate) async fn delete(call: &Call) -> Result<Value> {
             required(params.revision, "revision")?.saturating_add(1),
         ),
     };
+
     let delete = Request::RequestDeleteRange(keys.clone().deletion());
     let mut response = write_if(call, keys, condition, delete).await?;
+
     let deleted = match response.responses.pop().and_then(|op| op.response) {
         Some(Response::ResponseDeleteRange(deletion)) => deletion.deleted,
         _ => 0,
@@ -333,6 +360,7 @@ async fn write_if(
 ) -> Result<TxnResponse> {
     let request = TxnRequest::of([write]).only_if([keys.modified(result, revision)]);
     let response = call.client.kv().txn(request).await?;
+
     let conflict = "another client has changed the data in the meantime; nothing was written";
     let response = Some(response).filter(|response| response.succeeded);
     response.ok_or_else(|| Error::new(Code::Conflict, conflict))
@@ -341,17 +369,22 @@ async fn write_if(
 pub(crate) async fn leases(call: &Call) -> Result<Value> {
     let first = call.params.cursor_number()?.unwrap_or(i64::MIN);
     let mut leases = call.client.lease().list().await?.leases;
-    let (total, deadline) = (leases.len(), Instant::now() + WORK_TIME);
+    let total = leases.len();
+    let deadline = Instant::now() + WORK_TIME;
     leases.retain(|lease| lease.id >= first);
     leases.sort_unstable_by_key(|lease| lease.id);
-    let (mut items, mut cursor) = (Vec::new(), None);
+
+    let mut items = Vec::new();
+    let mut cursor = None;
     for (at, lease) in leases.iter().enumerate() {
-        if at == PAGE_LEASES || at > 0 && Instant::now() > deadline {
+        let is_late = at > 0 && Instant::now() > deadline;
+        if at == PAGE_LEASES || is_late {
             cursor = Some(lease.id.to_string());
             break;
         }
         items.extend(describe_lease(call, lease.id, KEYS_PER_LEASE).await?);
     }
+
     Ok(json!({ "total": total, "items": items, "cursor": cursor }))
 }
 
@@ -372,6 +405,7 @@ async fn describe_lease(call: &Call, id: i64, max_keys: usize) -> Result<Option<
         Err(error) if error.is(ApiError::PermissionDenied) => (ask(false).await?, false),
         lease => (lease?, true),
     };
+
     lease.keys.sort_unstable();
     let keys = Vec::from_iter(
         lease

@@ -78,6 +78,7 @@ impl kv_net::Service for Console {
                 error.to_json().to_string(),
             )
         });
+
         for (name, value) in [
             ("content-security-policy", CONTENT_SECURITY_POLICY),
             ("x-content-type-options", "nosniff"),
@@ -129,6 +130,7 @@ impl Console {
                 .list(MemberListRequest::default())
                 .await;
             list = newer.unwrap_or(list);
+
             let answering = list.header.unwrap_or_default().member_id;
             let members = list.members.iter().filter_map(|member| {
                 // For the member behind the only configured endpoint, use that endpoint instead of the member's client
@@ -139,6 +141,7 @@ impl Console {
                 };
                 Some((member.name.clone(), self.config.only(url).endpoint(url)))
             });
+
             self.charts.sample(members.collect()).await;
             next.await;
         }
@@ -155,12 +158,15 @@ impl Console {
         let host = parsed
             .as_ref()
             .map_or("", |authority| authority.host().trim_matches(['[', ']']));
-        if host != "localhost" && !host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
+        let is_loopback =
+            host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        if !is_loopback {
             let message = format!(
                 "the console does not accept the host name {host:?}, to prevent DNS rebinding; use its IP address"
             );
             return Err(Error::new(Code::Denied, message));
         }
+
         let Some(path) = head.uri.path().strip_prefix(PATH) else {
             let mut response = respond(StatusCode::TEMPORARY_REDIRECT, "text/plain", "");
             response
@@ -168,6 +174,7 @@ impl Console {
                 .insert(header::LOCATION, HeaderValue::from_static(PATH));
             return Ok(response);
         };
+
         match (head.method, path.strip_prefix("api/")) {
             (Method::GET | Method::HEAD, None) => file(path),
             (Method::POST, Some(name)) => {
@@ -192,6 +199,7 @@ impl Console {
             let message = "this console is read-only; to change data, start it with --write";
             return Err(Error::new(Code::ReadOnly, message));
         }
+
         let call = Call {
             params: Params::parse(&read_body(body).await?)?,
             client: self.client(),
@@ -200,6 +208,7 @@ impl Console {
             charts: self.charts.clone(),
             undo_progress: self.undo_progress.clone(),
         };
+
         let run = move || async move { call.run(&name).await.map(|json| json.to_string()) };
         let json = task::spawn_in_pool("console call", &self.thread, run).await;
         json.map_err(|error| Error::new(Code::Failed, error))?
@@ -209,12 +218,15 @@ impl Console {
 /// Rejects calls from other sites. This is a second defence, in addition to the token.
 fn check_origin(headers: &HeaderMap, authority: &str) -> Result<()> {
     let origin = text(headers, "origin").and_then(|origin| origin.split_once("://"));
-    if headers.contains_key("origin") && origin.is_none_or(|(_, own)| own != authority) {
+    let is_foreign =
+        headers.contains_key("origin") && origin.is_none_or(|(_, own)| own != authority);
+    if is_foreign {
         return Err(Error::new(
             Code::Denied,
             "the console accepts calls only from its own page",
         ));
     }
+
     // Require a JSON content type, to prevent cross-site requests. An HTML form cannot send this type, and a script of
     // another site would need a CORS permission, which the console never gives.
     match text(headers, "content-type").and_then(|value| value.split(';').next()) {
@@ -249,6 +261,7 @@ fn file(name: &str) -> Result<Response<Body>> {
         Some("js") => "text/javascript; charset=utf-8",
         _ => "text/plain; charset=utf-8",
     };
+
     // A debug build can serve the page from a directory, so that an edit needs no compilation.
     let dir = std::env::var("KV_CONSOLE_PAGE").ok();
     let content = match dir.filter(|_| cfg!(debug_assertions) && !name.contains('/')) {
@@ -258,6 +271,7 @@ fn file(name: &str) -> Result<Response<Body>> {
             .find(|file| file.0 == name)
             .map(|file| file.1.into()),
     };
+
     let content =
         content.ok_or_else(|| Error::new(Code::NotFound, "the console has no such file"))?;
     Ok(respond(StatusCode::OK, kind, content))

@@ -33,16 +33,17 @@ async fn config(call: &Call) -> Result<Config> {
 async fn query(call: &Call, ask: impl AsyncFn(&Config) -> Cluster) -> Result<(Cluster, Config)> {
     let first = config(call).await?;
     let cluster = ask(&first).await;
+
     // Do not log in again if the token is a JWT, recognised by its two dots. A member rejects a JWT if the members have
     // different signing keys, and a new login does not fix that.
-    if !cluster.rejects_token()
-        || first
-            .token
-            .as_ref()
-            .is_some_and(|token| token.matches('.').count() == 2)
-    {
+    let is_jwt = first
+        .token
+        .as_ref()
+        .is_some_and(|token| token.matches('.').count() == 2);
+    if !cluster.rejects_token() || is_jwt {
         return Ok((cluster, first));
     }
+
     // Without a quorum the login fails, and the member is reported with its error.
     let _ = call.client.login().await;
     let second = config(call).await?;
@@ -63,6 +64,7 @@ pub(crate) async fn list(call: &Call) -> Result<Value> {
             .find(|node| node.id() == Some(member.id));
         answering.or_else(|| silent().find(|node| cluster.owner(node) == Some(member)))
     };
+
     let members = cluster.members.iter();
     let mut members =
         Vec::from_iter(members.map(|member| describe(&cluster, Some(member), node_of(member))));
@@ -75,10 +77,13 @@ pub(crate) async fn list(call: &Call) -> Result<Value> {
         );
     }
     members.sort_by_key(|member| member["name"].to_string());
+
     let alarms = cluster.alarms.iter().map(|alarm| {
-        let (id, kind) = (alarm.member_id, alarm.alarm().as_str_name());
+        let id = alarm.member_id;
+        let kind = alarm.alarm().as_str_name();
         json!({ "member": values::id(id), "name": cluster.name(id), "type": kind })
     });
+
     let mut report = report(&cluster);
     report["revision"] = cluster.revision().into();
     report["leader"] = cluster.leader().and_then(values::id).into();
@@ -102,6 +107,7 @@ fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&MemberProb
         Some(status) if status.is_learner => "learner",
         Some(_) => "follower",
     };
+
     let newest = cluster
         .alive()
         .map(|(_, status)| status.raft_index)
@@ -113,6 +119,7 @@ fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&MemberProb
             .quantile("etcd_disk_wal_fsync_duration_seconds", 0.99, &node.before)
     });
     let problem = node.map_or("it has not started yet", |node| &node.problem);
+
     json!({
         "id": id.and_then(values::id),
         "name": id.map(|id| cluster.name(id)).or(node.map(|node| node.endpoint.clone())),
@@ -159,6 +166,7 @@ pub(crate) async fn move_leader(call: &Call) -> Result<Value> {
             "the cluster has no leader, or the console cannot connect to it; try kv move-leader";
         return Err(Error::new(Code::Unavailable, message));
     };
+
     let client = Client::connect(config.only(&leader.endpoint)).await?;
     let maintenance = client.with_timeout(Some(MOVE_TIMEOUT)).maintenance();
     maintenance
@@ -174,6 +182,7 @@ pub(crate) async fn compact(call: &Call) -> Result<Value> {
     )?;
     let request = CompactionRequest::at(revision);
     call.client.kv().compact(request).await?;
+
     // Read the oldest available revision from the server: with `--keep-history`, kv may have compacted fewer revisions
     // than requested.
     let history = call.client.revision_at(RevisionAtRequest::default()).await;

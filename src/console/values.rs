@@ -43,7 +43,8 @@ impl TryFrom<String> for Key {
 
     fn try_from(text: String) -> Result<Key, &'static str> {
         let digit = |byte: u8| char::from(byte).to_digit(16);
-        let (mut key, mut rest) = (Vec::new(), text.as_bytes());
+        let mut key = Vec::new();
+        let mut rest = text.as_bytes();
         loop {
             let (byte, length) = match *rest {
                 [] => return Ok(Key(key)),
@@ -68,6 +69,7 @@ pub(crate) fn escape(key: &[u8]) -> String {
             write!(text, "\\x{byte:02x}").expect("a string accepts all writes");
         }
     };
+
     for chunk in key.utf8_chunks() {
         for c in chunk.valid().chars() {
             match c {
@@ -123,6 +125,7 @@ pub(crate) fn value(stored: &[u8]) -> Value {
         .then(|| kv_decode::unpack(stored, MAX_UNPACKED_BYTES))
         .flatten();
     let plain = unpacked.as_deref().unwrap_or(stored);
+
     let is_object = !kv_decode::is_packed(plain)
         && kv_decode::is_object(plain)
         && plain.len() <= MAX_OBJECT_BYTES;
@@ -133,6 +136,7 @@ pub(crate) fn value(stored: &[u8]) -> Value {
         (None, Some(text)) => ("text", Some(text.into())),
         (None, None) => ("binary", None),
     };
+
     let is_exact = text.as_ref().is_some_and(|text| text.as_bytes() == stored);
     json!({
         "size": stored.len(),
