@@ -22,6 +22,7 @@ impl KeyRanges {
         if range.is_empty() {
             return;
         }
+
         let KeyRange { start, mut end } = range;
         // Merge into the new range all existing ranges that start inside it or at its end.
         let after = (Bound::Excluded(&start[..]), Bound::Unbounded);
@@ -35,6 +36,7 @@ impl KeyRanges {
                 break;
             }
         }
+
         // If an existing range starts earlier and overlaps or touches the new range, extend the existing range.
         let until = (Bound::Unbounded, Bound::Included(&start[..]));
         if let Some((_, own)) = self.0.range_mut::<[u8], _>(until).next_back()
@@ -45,6 +47,7 @@ impl KeyRanges {
             }
             return;
         }
+
         self.0.insert(start, end);
     }
 

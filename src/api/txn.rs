@@ -216,6 +216,7 @@ fn merge<T: Nesting>(
     let Some(operations) = txn.operations(tag) else {
         return txn.merge_other(tag, wire_type, buf);
     };
+
     check_wire_type(WireType::LengthDelimited, wire_type)?;
     let mut read = T::Operation::default();
     let ctx = DecodeContext::default();
@@ -224,6 +225,7 @@ fn merge<T: Nesting>(
         if tag != INNER {
             return operation.merge_field(tag, wire_type, buf, ctx);
         }
+
         check_wire_type(WireType::LengthDelimited, wire_type)?;
         if depth == MAX_DEPTH {
             return Err(too_many());
@@ -233,6 +235,7 @@ fn merge<T: Nesting>(
             merge(txn, depth + 1, tag, wire_type, buf)
         })
     })?;
+
     start_small(operations).push(read);
     Ok(())
 }

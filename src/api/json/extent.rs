@@ -29,6 +29,7 @@ impl Extent {
                 let special = |byte: &u8| matches!(byte, b'"' | b'\\');
                 at += text[at..].iter().position(special)?;
             }
+
             if self.ends_before(text[at]) {
                 return Some(at);
             }

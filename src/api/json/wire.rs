@@ -89,6 +89,7 @@ impl Draft {
         if self.inner.is_empty() {
             return self.bytes;
         }
+
         let mut whole = Vec::with_capacity(self.bytes.len() + self.lengths);
         let mut taken = 0;
         for inner in &self.inner {

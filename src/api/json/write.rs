@@ -77,6 +77,7 @@ impl<B: Buf> Iterator for Writer<B> {
         if self.open.is_empty() {
             return None;
         }
+
         let mut out = String::with_capacity(self.message.remaining().min(PIECE_BYTES) * 2 + 128);
         out.push_str(std::mem::take(&mut self.start));
         while out.len() < PIECE_BYTES && !self.open.is_empty() {
@@ -101,6 +102,7 @@ impl<B: Buf> Writer<B> {
             self.open.pop();
             return Some(());
         }
+
         let (number, wire) = decode_key(&mut self.message).ok()?;
         let value = decode_varint(&mut self.message).ok()?;
         let length = match wire {
@@ -110,11 +112,13 @@ impl<B: Buf> Writer<B> {
         };
         let end = self.message.remaining().checked_sub(length);
         let end = end.filter(|end| *end >= level.end)?;
+
         let field = level.of.get_field(number);
         let Some(field) = field.filter(|field| is_set(field, value)) else {
             self.message.advance(length);
             return Some(());
         };
+
         let kind = field.kind();
         level.begin(field, out);
         match (kind, wire) {

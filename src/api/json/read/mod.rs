@@ -22,6 +22,7 @@ pub fn read(of: &MessageDescriptor, text: &[u8], headroom: usize) -> Result<Vec<
     if reader.peek().is_none() {
         return Ok(reader.out.finish());
     }
+
     match reader.message(of) {
         Ok(()) => Ok(reader.out.finish()),
         // Go checks the syntax of the whole value first, so a syntax error takes precedence.
@@ -63,7 +64,9 @@ impl<'a> Reader<'a> {
             return Err(self.unexpected(start));
         }
         self.open()?;
-        let (mut fields, mut oneofs) = (0_u64, 0_u64);
+
+        let mut fields = 0_u64;
+        let mut oneofs = 0_u64;
         while self.next_item(b'}')? {
             let start = self.start();
             let name = self.name()?;
@@ -71,6 +74,7 @@ impl<'a> Reader<'a> {
                 self.skip()?;
                 continue;
             };
+
             if !claim(&mut fields, field.path()) {
                 return Err(self.token_error(start, "duplicate field", &[]));
             }
@@ -84,6 +88,7 @@ impl<'a> Reader<'a> {
                 let set = format!(", oneof {} is already set", oneof.full_name());
                 return Err(self.token_error(start, "error parsing", &[&set]));
             }
+
             self.field(&field)?;
         }
         Ok(())
@@ -93,10 +98,12 @@ impl<'a> Reader<'a> {
         if !field.is_list() {
             return self.value(field);
         }
+
         let start = self.start();
         if self.peek() != Some(b'[') {
             return Err(self.unexpected(start));
         }
+
         self.open()?;
         while self.next_item(b']')? {
             self.value(field)?;
@@ -112,6 +119,7 @@ impl<'a> Reader<'a> {
             self.out.close(opened);
             return Ok(());
         }
+
         let start = self.start();
         let token = self.token()?;
         self.scalar(field.number(), &kind, token).ok_or_else(|| {
@@ -149,6 +157,7 @@ impl<'a> Reader<'a> {
             }
             _ => return None,
         };
+
         self.out.number(field, number);
         Some(())
     }
@@ -160,10 +169,12 @@ impl<'a> Reader<'a> {
         if let Cow::Owned(text) = &mut text {
             text.retain(|byte| !matches!(byte, b'\r' | b'\n'));
         }
+
         let digits = text.iter().rev().skip_while(|byte| **byte == b'=');
         let length = digits.count() * 3 / 4;
         let out = self.out.head(number, length);
         let end = out.len() + length;
+
         let url = text.iter().any(|byte| matches!(byte, b'-' | b'_'));
         BASE64[usize::from(url)][usize::from(padded)]
             .decode_vec(&*text, out)
@@ -227,6 +238,7 @@ impl<'a> Reader<'a> {
             return Err(self.invalid("looking for beginning of object key string"));
         }
         let name = self.string()?;
+
         if self.peek() != Some(b':') {
             return Err(self.invalid("after object key"));
         }
@@ -301,6 +313,7 @@ impl<'a> Reader<'a> {
         if self.last() == b'"' {
             return Ok(Cow::Borrowed(plain));
         }
+
         let mut whole = plain.to_vec();
         while self.last() != b'"' {
             self.escape(&mut whole)?;
@@ -315,6 +328,7 @@ impl<'a> Reader<'a> {
         let special = |byte: &u8| matches!(byte, b'"' | b'\\' | ..b' ');
         let length = rest.iter().position(special).unwrap_or(rest.len());
         self.at += length;
+
         match rest.get(length) {
             Some(b'"' | b'\\') => {
                 self.at += 1;
@@ -343,6 +357,7 @@ impl<'a> Reader<'a> {
             }
             _ => return Err(self.invalid("in string escape code")),
         };
+
         self.at += 1;
         whole.push(simple);
         Ok(())
@@ -359,6 +374,7 @@ impl<'a> Reader<'a> {
             }
             _ => None,
         };
+
         let units = std::iter::once(first).chain(second);
         let mut read = char::decode_utf16(units);
         match (read.next(), read.next()) {
@@ -407,7 +423,8 @@ impl Reader<'_> {
 
     /// Builds an error about the token at `start`.
     fn token_error(&self, start: usize, what: &str, more: &[&str]) -> String {
-        let (position, token) = (self.line_and_column(start), self.token_text(start));
+        let position = self.line_and_column(start);
+        let token = self.token_text(start);
         format!("proto: {position}: {what} {token}{}", more.concat())
     }
 
@@ -420,6 +437,7 @@ impl Reader<'_> {
             Ok(Token::Opening) | Err(_) => start + 1,
             Ok(_) => token.at,
         };
+
         let (end, more) = match end - start {
             ..=MAX_BYTES => (end, ""),
             _ => (start + MAX_BYTES, "..."),
@@ -463,12 +481,14 @@ fn number_length(text: &[u8]) -> Result<usize, (usize, &'static str)> {
             .take_while(|byte| byte.is_ascii_digit())
             .count()
     };
+
     let mut at = usize::from(text.first() == Some(&b'-'));
     at += match text.get(at) {
         Some(b'0') => 1,
         Some(b'1'..=b'9') => digits(at),
         _ => return Err((at, "in numeric literal")),
     };
+
     if text.get(at) == Some(&b'.') {
         at += 1;
         match digits(at) {
@@ -476,6 +496,7 @@ fn number_length(text: &[u8]) -> Result<usize, (usize, &'static str)> {
             fraction => at += fraction,
         }
     }
+
     if matches!(text.get(at), Some(b'e' | b'E')) {
         at += 1;
         at += usize::from(matches!(text.get(at), Some(b'+' | b'-')));
@@ -484,6 +505,7 @@ fn number_length(text: &[u8]) -> Result<usize, (usize, &'static str)> {
             exponent => at += exponent,
         }
     }
+
     Ok(at)
 }
 
@@ -500,6 +522,7 @@ fn parse_integer(number: &[u8]) -> Option<i128> {
     if digits == 0 {
         return Some(0);
     }
+
     let exponent: i64 = exponent.parse().ok()?;
     let shift = exponent.checked_sub(i64::try_from(fraction.len()).ok()?)?;
     let power = 10_i128.checked_pow(u32::try_from(shift.unsigned_abs()).ok()?)?;
