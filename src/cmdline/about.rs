@@ -35,6 +35,7 @@ pub(crate) fn help(root: &Command, words: &[OsString]) -> String {
     if let Ok(line) = parse::parse(root, &args) {
         return help::help(&line.path);
     }
+
     let words: Vec<_> = words.iter().map(|word| word.to_string_lossy()).collect();
     let usage = help::usage(&[root]);
     super::eprint(&format!(
@@ -49,7 +50,9 @@ pub(crate) fn completion(line: &Line<'_>) -> Result<String, Failure> {
     let [shell] = &line.words[..] else {
         return Err(parse::not_one_argument(line));
     };
-    let (shell, name) = (shell.to_string_lossy(), line.path[0].get_name());
+
+    let shell = shell.to_string_lossy();
+    let name = line.path[0].get_name();
     let program = match Voice::of_program(line.path[0]) {
         Voice::Etcd => name,
         Voice::Own => "kv",

@@ -245,6 +245,7 @@ pub(crate) fn paragraph(failure: &Failure) -> String {
     let advice = diagnostics.cause.and_then(for_cause);
     let advice = advice.or_else(|| for_cause(failure.cause?));
     let advice = diagnostics.fill(&advice.unwrap_or_default());
+
     let parts = [&diagnostics.text, &advice].into_iter();
     let set_in = parts.filter(|part| !part.is_empty()).map(|part| {
         let lines = part.lines().map(|line| format!("  {line}\n"));

@@ -15,6 +15,7 @@ pub(crate) fn of(command: &str) -> Vec<&'static str> {
         let wanted = sections.filter(|(section, _)| is_wanted(section));
         Vec::from_iter(wanted.flat_map(|(_, text)| text.lines()))
     };
+
     match lines(&|section| section == name) {
         own if own.is_empty() => {
             let mut all = lines(&|section| section.starts_with(&format!("{name} ")));

@@ -11,7 +11,8 @@ impl<'a> GoFlag<'a> {
     pub fn read(word: &'a str) -> Option<GoFlag<'a>> {
         let body = word.strip_prefix('-').filter(|body| !body.is_empty())?;
         let mut parts = body.strip_prefix('-').unwrap_or(body).splitn(2, '=');
-        let (name, value) = (parts.next()?, parts.next());
+        let name = parts.next()?;
+        let value = parts.next();
         Some(GoFlag { name, value })
     }
 

@@ -75,11 +75,13 @@ impl Grid {
         } else {
             style
         });
+
         table.set_header(self.heading.iter().copied());
         let trimmed = |row: &Vec<String>| -> Vec<String> {
             row.iter().map(|cell| cell.trim().to_string()).collect()
         };
         table.add_rows(self.rows.iter().map(trimmed));
+
         let widths = table.column_max_content_widths();
         let heading = self.heading.iter().zip(widths);
         // Centre the heading. If the padding is odd, the extra space goes on the right.
@@ -89,6 +91,7 @@ impl Grid {
             Cell::new(format!("{:before$}{name}{:after$}", "", ""))
                 .set_alignment(CellAlignment::Left)
         }));
+
         for column in table.column_iter_mut() {
             column.set_cell_alignment(CellAlignment::Right);
         }

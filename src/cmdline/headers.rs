@@ -14,6 +14,7 @@ pub fn show_headers<B>(request: &Request<B>) {
     if request.version() != Version::HTTP_2 || !*ENABLED {
         return;
     }
+
     let uri = request.uri();
     let scheme = uri.scheme_str().unwrap_or_default();
     let authority = uri.authority().map_or("", |authority| authority.as_str());
@@ -26,6 +27,7 @@ pub fn show_headers<B>(request: &Request<B>) {
         (":path", path.into()),
         (":authority", authority.into()),
     ];
+
     for (name, value) in headers.into_iter().chain(named) {
         let is_secret = name.ends_with("token") || name.ends_with("authorization");
         let value = if is_secret { "***" } else { &value };

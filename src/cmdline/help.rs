@@ -59,11 +59,15 @@ const KV_REPLACEMENTS: &[(&str, &str)] = &[
 
 /// Returns the output of `--help`: the command's description, then its usage.
 pub fn help(path: &[&Command]) -> String {
-    let (root, command) = (path[0], path[path.len() - 1]);
+    let root = path[0];
+    let command = path[path.len() - 1];
     let about = command.get_long_about().or(command.get_about());
     let about = about.map(ToString::to_string).unwrap_or_default();
-    let (voice, name) = (Voice::of_program(root), root.get_name());
-    let (about, usage) = (reword(voice, about.trim_end()), reword(voice, &usage(path)));
+    let voice = Voice::of_program(root);
+    let name = root.get_name();
+    let about = reword(voice, about.trim_end());
+    let usage = reword(voice, &usage(path));
+
     match (voice, has_options(root)) {
         (Voice::Etcd, false) => usage,
         (Voice::Etcd, true) => format!(
@@ -116,6 +120,7 @@ pub fn parse_own<T: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<
         Ok(parsed) => return Ok(parsed),
         Err(error) => error,
     };
+
     let text = error.render().to_string();
     match text.strip_prefix("error: ") {
         Some(message) => crate::print_error(Voice::Own, &Failure::error(message.trim_end())),
@@ -144,25 +149,34 @@ pub fn usage(path: &[&Command]) -> String {
     let names: Vec<&str> = path.iter().map(|command| command.get_name()).collect();
     let name = names.join(" ");
     let mut out = format!("Usage:\n  {}\n", usage_line(&names, command));
+
     let voice = Voice::of_program(path[0]);
     if voice == Voice::Own && !examples::of(&name).is_empty() {
         out.push_str(&examples::section(&name));
     } else if let Some(examples) = command.get_after_help() {
         out.push_str(&format!("\nExamples:\n{examples}\n"));
     }
-    let groups = command.has_subcommands();
-    let apart = has_options(path[0]);
-    if path.len() == 1 && apart {
+
+    let is_group = command.has_subcommands();
+    let lists_globals_apart = has_options(path[0]);
+    if path.len() == 1 && lists_globals_apart {
         out.push_str(&root_commands(command));
-    } else if groups {
+    } else if is_group {
         let commands = list(voice, voice.commands(command).collect());
         out.push_str(&format!("\nAvailable Commands:\n{commands}"));
     }
+
     // Omit the flags from the help of `kv adopt` and `kv archive`: the many connection flags would push the list of
     // subcommands off the screen. The help of each subcommand lists them.
-    if (path.len() > 1 || !apart) && name != "kv adopt" && name != "kv archive" {
+    let omits_flags = name == "kv adopt" || name == "kv archive";
+    let has_flags = path.len() > 1 || !lists_globals_apart;
+    if has_flags && !omits_flags {
         let own = Vec::from_iter(command.get_arguments().filter(|arg| is_listed(voice, arg)));
-        let mut inherited = flags(if apart { &path[1..] } else { path });
+        let mut inherited = flags(if lists_globals_apart {
+            &path[1..]
+        } else {
+            path
+        });
         inherited.retain(|flag| is_listed(voice, flag) && !own.contains(flag));
         out.push_str(&format!("\nFlags:\n{}", table(voice, &own, true)));
         if !inherited.is_empty() {
@@ -172,7 +186,8 @@ pub fn usage(path: &[&Command]) -> String {
             ));
         }
     }
-    if groups {
+
+    if is_group {
         out.push_str(&format!(
             "\nUse \"{name} [command] --help\" for the details of a command.\n"
         ));
@@ -206,11 +221,13 @@ fn usage_line(names: &[&str], command: &Command) -> String {
     if command.has_subcommands() {
         return format!("{} [command]", names.join(" "));
     }
+
     let parents = names[..names.len() - 1].join(" ");
     if parents.starts_with("kv ") {
         let own = synopsis(command).replace(" [options]", "");
         return format!("{parents} {own} [flags]");
     }
+
     let own = command.clone().render_usage().to_string();
     let own = own.strip_prefix("Usage: ").unwrap_or(&own);
     // The usage line of `completion` has no `[flags]` suffix.
@@ -243,6 +260,7 @@ fn list(voice: Voice, mut commands: Vec<&Command>) -> String {
     let gap = if voice == Voice::Own { "  " } else { " " };
     let names = commands.iter().map(|command| command.get_name().len());
     let width = names.max().unwrap_or_default().max(NAME_WIDTH);
+
     let line = |command: &&Command| {
         let name = command.get_name();
         let about = command
@@ -265,13 +283,16 @@ fn table(voice: Voice, flags: &[&Arg], with_help: bool) -> String {
     let help = with_help.then(|| help_flag().help("Print this help"));
     let mut flags = Vec::from_iter(flags.iter().copied().chain(&help));
     flags.sort_by_key(|flag| flag.get_long());
+
     let widths = flags.iter().map(|flag| left_column(flag).len());
     let width = widths.max().unwrap_or_default();
     // If the names take more than half of the terminal, each description goes below its flag.
     let terminal = Terminal::output().filter(|_| voice == Voice::Own);
     let is_narrow = terminal.is_some_and(|terminal| width > terminal.width / 2);
+
     let line = |flag: &Arg| {
-        let (left, right) = (left_column(flag), description(flag));
+        let left = left_column(flag);
+        let right = description(flag);
         let line = if is_narrow {
             format!("{left}\n          {right}")
         } else {
@@ -303,6 +324,7 @@ pub(crate) fn description(flag: &Arg) -> String {
         .map(|value| value.to_string_lossy().into_owned())
         .collect();
     let value = values.join(",");
+
     let shown = match Kind::of(flag) {
         _ if values.is_empty() => return text,
         Kind::Bool if value == "false" => return text,

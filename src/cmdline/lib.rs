@@ -57,6 +57,7 @@ pub fn print_error(voice: Voice, failure: &Failure) {
     let Some(message) = &failure.message else {
         return;
     };
+
     let mut text = format!("Error: {message}\n{}", failure.advice);
     if voice == Voice::Own {
         text.push_str(&advice::paragraph(failure));

@@ -61,6 +61,7 @@ impl<'a> Line<'a> {
     pub fn normal(&self) -> Vec<OsString> {
         let names = self.path.iter().map(|command| command.get_name().into());
         let mut line: Vec<OsString> = names.collect();
+
         let flags = flags(&self.path);
         for (name, values) in self.flags.iter().filter(|(name, _)| *name != "help") {
             let is_switch = flags.iter().any(|flag| {
@@ -72,6 +73,7 @@ impl<'a> Line<'a> {
             }
             line.extend(values.iter().map(|value| long_flag(name, value)));
         }
+
         line.push("--".into());
         // etcd's tools ignore extra arguments.
         let most = *arity(self.command()).end();
@@ -132,10 +134,11 @@ pub fn find_command<'a>(
         rest.remove(at);
         path.push(command);
     }
+
     let line = Line::new(path);
     // For an unknown subcommand below the top level, etcd's tools print the help and succeed.
     let strict = line.path.len() == 1 || (voice == Voice::Own && line.command().has_subcommands());
-    if let (true, Some(at)) = (strict, first_word(&rest, &flags(&line.path))) {
+    if strict && let Some(at) = first_word(&rest, &flags(&line.path)) {
         return Err(unknown_command(&line.path, &rest[at]));
     }
     Ok((line, rest))
@@ -182,6 +185,7 @@ pub(crate) fn find<'a>(voice: Voice, parent: &'a Command, word: &OsStr) -> Optio
     let exact = known
         .filter(|command| voice.has_command(command))
         .find(|command| command.get_name() == word || command.get_all_aliases().any(|a| a == word));
+
     let mut beginning = voice
         .commands(parent)
         .filter(|command| names(command).iter().any(|name| name.starts_with(word)));
@@ -200,6 +204,7 @@ pub fn check_required(line: &Line<'_>) -> Result<(), Failure> {
     if missing.is_empty() {
         return Ok(());
     }
+
     missing.sort();
     Err(usage_error(
         line,
@@ -210,7 +215,8 @@ pub fn check_required(line: &Line<'_>) -> Result<(), Failure> {
 /// As `kv`, fails if there are more arguments than the command has fields for. etcd's tools ignore most of them, so
 /// `put msg hello world` stores `hello`.
 pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
-    let (voice, name) = (Voice::of_program(line.path[0]), names(&line.path));
+    let voice = Voice::of_program(line.path[0]);
+    let name = names(&line.path);
     limit_words(voice, &name, &line.words, arity(line.command()))
 }
 
@@ -228,6 +234,7 @@ pub fn limit_words(
     if allowed == 0 {
         return Err(Failure::args(format!("`{name}` takes no arguments")));
     }
+
     // Suggest quoting the last required argument, which most likely contains spaces: the value of `put`, or the key of
     // `get`.
     let rest = words[required.saturating_sub(1)..].join(OsStr::new(" "));
@@ -273,6 +280,7 @@ fn flag_error(line: &Line<'_>, error: &FlagError) -> Failure {
         }
         FlagError::Invalid(_) => None,
     };
+
     let mut failure = usage_error(line, error);
     failure.advice.insert_str(0, &likely.unwrap_or_default());
     failure
@@ -291,25 +299,30 @@ pub fn closest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Opti
 }
 
 fn unknown_command(path: &[&Command], word: &OsStr) -> Failure {
-    let (root, name, word) = (path[path.len() - 1], names(path), word.to_string_lossy());
+    let root = path[path.len() - 1];
+    let name = names(path);
+    let word = word.to_string_lossy();
     let voice = Voice::of_program(path[0]);
     let mut message = format!(
         "unknown command {} for \"{name}\"",
         go::quote(word.as_bytes())
     );
+
     let likely: Vec<&str> = voice
         .commands(root)
         .map(Command::get_name)
         // As in cobra, `help` is never suggested.
         .filter(|name| *name != "help")
         .filter(|name| {
-            let (word, name) = (word.to_lowercase(), name.to_lowercase());
+            let word = word.to_lowercase();
+            let name = name.to_lowercase();
             strsim::levenshtein(&word, &name) <= 2 || name.starts_with(&word)
         })
         .collect();
     if !likely.is_empty() {
         message += &format!("\n\nDid you mean this?\n\t{}\n", likely.join("\n\t"));
     }
+
     let failure = Failure::error(message).with_advice(format!("Run '{name} --help' for usage.\n"));
     failure.with_hint(match (&name[..], &word[..]) {
         ("kv ctl" | "kv ctl snapshot", "restore") => {
@@ -327,6 +340,7 @@ pub fn read_flags(line: &mut Line<'_>, args: Vec<OsString>) -> Result<(), FlagEr
     let help = help_flag();
     let mut known = flags(&line.path);
     known.push(&help);
+
     let mut args = args.into_iter();
     while let Some(arg) = args.next() {
         match arg.as_bytes() {
@@ -356,6 +370,7 @@ fn read_long(
             arg.display()
         )));
     }
+
     let (name, value) = match bytes.iter().position(|byte| *byte == b'=') {
         Some(at) => (
             &bytes[..at],
@@ -363,9 +378,11 @@ fn read_long(
         ),
         None => (bytes, None),
     };
+
     let name = String::from_utf8_lossy(name);
     let flag = known.iter().find(|flag| flag.get_long() == Some(&name));
     let flag = flag.ok_or_else(|| FlagError::Unknown(name.to_string()))?;
+
     let value = match value {
         Some(value) => value,
         None if Kind::of(flag) == Kind::Bool => "true".into(),
@@ -388,6 +405,7 @@ fn read_short(
         let joined = String::from_utf8_lossy(letters);
         let flag = known.iter().find(|flag| flag.get_short() == Some(letter));
         let flag = flag.ok_or_else(|| FlagError::UnknownShorthand(letter, joined.to_string()))?;
+
         let value = match rest {
             [b'=', value @ ..] if !value.is_empty() => Some(OsStr::from_bytes(value).to_owned()),
             _ if Kind::of(flag) == Kind::Bool => None,
@@ -396,6 +414,7 @@ fn read_short(
             })?),
             value => Some(OsStr::from_bytes(value).to_owned()),
         };
+
         let name = flag.get_long().unwrap_or_default();
         letters = if value.is_some() { &[] } else { rest };
         set(line, name, flag, value.unwrap_or("true".into()))?;
@@ -414,6 +433,7 @@ fn set(line: &mut Line<'_>, name: &str, flag: &Arg, value: OsString) -> Result<(
             "invalid argument {shown} for \"{label}\" flag: {why}"
         ))
     })?;
+
     let known = line.flags.entry(name.to_string()).or_default();
     if kind != Kind::List {
         known.clear();

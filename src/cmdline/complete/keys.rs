@@ -23,6 +23,7 @@ pub async fn keys(
         serializable: true,
         ..Keys::prefix(prefix.as_bytes()).at(0)
     };
+
     loop {
         let page = client.kv().range(request.clone()).await?;
         let mut last = Vec::new();
@@ -34,6 +35,7 @@ pub async fn keys(
                 found.push(Candidate::new(word, ""));
             }
         }
+
         if !page.more || found.len() >= MAX_CANDIDATES {
             return Ok(());
         }

@@ -102,7 +102,10 @@ impl<'a> Cursor<'a> {
             before: String::new(),
             next: Next::Command,
         };
-        let (mut waiting, mut position, mut only_words) = (None, 0, false);
+
+        let mut waiting = None;
+        let mut position = 0;
+        let mut only_words = false;
         for word in done {
             if let Some(flag) = waiting.take() {
                 cursor.set(flag, word);
@@ -126,6 +129,7 @@ impl<'a> Cursor<'a> {
                 }
             }
         }
+
         let given = last.split_once('=').filter(|_| last.starts_with("--"));
         let given = given.and_then(|(name, value)| Some((cursor.flag(name)?, value)));
         cursor.next = match (waiting, given) {
@@ -139,6 +143,7 @@ impl<'a> Cursor<'a> {
             (None, None) if position == 0 && cursor.command().has_subcommands() => Next::Command,
             (None, None) => Next::Word(position),
         };
+
         if matches!(cursor.next, Next::Value(flag) if Kind::of(flag) == Kind::List) {
             cursor.cut(cursor.typed.rfind(',').map_or(0, |comma| comma + 1));
         }
@@ -201,6 +206,7 @@ impl<'a> Cursor<'a> {
                 }
             }
         };
+
         candidates.retain(|candidate| {
             candidate.word.starts_with(&self.typed) && !candidate.word.contains(char::is_control)
         });
@@ -269,12 +275,13 @@ fn arguments(command: &Command) -> Vec<String> {
 fn files(typed: &str, only_directories: bool) -> Vec<Candidate> {
     let (directory, name) = typed.split_at(typed.rfind('/').map_or(0, |slash| slash + 1));
     let home = std::env::var("HOME").unwrap_or_default();
-    let cursor = match directory.strip_prefix("~/") {
+    let path = match directory.strip_prefix("~/") {
         Some(rest) => format!("{home}/{rest}"),
         None if directory.is_empty() => ".".into(),
         None => directory.into(),
     };
-    let entries = fs::read_dir(cursor).into_iter().flatten().flatten();
+
+    let entries = fs::read_dir(path).into_iter().flatten().flatten();
     let named = entries.filter_map(|entry| {
         let file = entry.file_name().into_string().ok()?;
         let is_directory = fs::metadata(entry.path()).is_ok_and(|metadata| metadata.is_dir());

@@ -47,7 +47,9 @@ pub struct PartialLine {
 impl PartialLine {
     pub fn read(line: &str) -> PartialLine {
         let mut typed = PartialLine::default();
-        let (mut word, mut is_word) = (String::new(), false);
+        let mut word = String::new();
+        let mut is_word = false;
+
         let mut letters = line.chars();
         while let Some(letter) = letters.next() {
             typed.width += 1;
@@ -72,6 +74,7 @@ impl PartialLine {
             is_word = true;
         }
         typed.words.push(word);
+
         // Skip variable assignments before the program name.
         let is_variable = |word: &String| {
             let name = word.split_once('=').map_or("-", |(name, _)| name);
@@ -86,7 +89,8 @@ impl PartialLine {
 
 /// Formats the candidates for a shell. `asked` holds the shell's name, the line, and any shell-specific arguments.
 pub fn answer(asked: &[String], typed: &PartialLine, mut candidates: Vec<Candidate>) -> String {
-    let (shell, more) = (&asked[0][..], asked.get(2..).unwrap_or_default());
+    let shell = &asked[0][..];
+    let more = asked.get(2..).unwrap_or_default();
     candidates.retain(|candidate| match shell {
         // PowerShell inserts a candidate without quoting it.
         "powershell" => candidate.word.chars().all(is_plain),
@@ -101,6 +105,7 @@ pub fn answer(asked: &[String], typed: &PartialLine, mut candidates: Vec<Candida
             .is_some_and(|kind| matches!(&kind[..], "33" | "63" | "64"));
         return for_bash(typed, text, candidates, lists);
     }
+
     let line = |candidate: Candidate| match shell {
         "zsh" => {
             let mark = if candidate.is_partial() { '+' } else { '-' };
@@ -138,6 +143,7 @@ fn for_bash(typed: &PartialLine, text: &str, candidates: Vec<Candidate>, lists: 
     };
     let kept = last.strip_suffix(&text[..]).map_or(0, str::len);
     let several = candidates.len() > 1;
+
     let line = |candidate: Candidate| {
         let is_partial = candidate.is_partial() || typed.quote.is_some();
         let word = candidate.word.get(kept..).unwrap_or_default();
