@@ -10,7 +10,8 @@
 //! use kv_base::tables::Memory;
 //! use kv_state::machine::{Command, Context, Machine, Options, command};
 //!
-//! let (tables, options) = (Memory::default(), Options::default());
+//! let tables = Memory::default();
+//! let options = Options::default();
 //! let mut machine = Machine::restore(&tables, &options)?;
 //!
 //! let put = PutRequest { key: "color".into(), value: "blue".into(), ..Default::default() };

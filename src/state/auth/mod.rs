@@ -79,6 +79,7 @@ impl Auth {
             },
         };
         metrics::AUTH_REVISION.set(record.revision as i64);
+
         let mut auth = Auth {
             enabled: record.enabled,
             revision: record.revision,
@@ -87,6 +88,7 @@ impl Auth {
             rights: Mutex::default(),
             tokens: Tokens::new(token_ttl),
         };
+
         let name = |key: &[u8]| {
             String::from_utf8(key.to_vec()).map_err(|error| damaged(error.to_string()))
         };
@@ -98,6 +100,7 @@ impl Auth {
             let record = UserRecord::decode(value).map_err(|error| damaged(error.to_string()))?;
             auth.users.insert(name(&key)?, User::new(record));
         }
+
         Ok(auth)
     }
 
@@ -130,7 +133,9 @@ impl Auth {
             name.map(String::from).ok_or(ApiError::InvalidAuthMgmt)
         };
         let AuthRecord { enabled, revision } = new.auth.unwrap_or_default();
-        let (mut users, mut roles) = (BTreeMap::new(), BTreeMap::new());
+
+        let mut users = BTreeMap::new();
+        let mut roles = BTreeMap::new();
         for role in &new.roles {
             roles.insert(name(&role.name)?, role.clone());
         }
@@ -140,9 +145,12 @@ impl Auth {
             user.roles.dedup();
             users.insert(name(&user.name)?, User::new(record));
         }
-        if enabled && !users.get(ROOT).is_some_and(|root| root.has_role(ROOT)) {
+
+        let has_root = users.get(ROOT).is_some_and(|root| root.has_role(ROOT));
+        if enabled && !has_root {
             return Err(ApiError::RootRoleNotExist);
         }
+
         for name in std::mem::replace(&mut self.users, users).into_keys() {
             batch.delete(Table::Users, name.into_bytes());
         }
@@ -152,10 +160,12 @@ impl Auth {
         for (table, names) in [(Table::Users, self.users()), (Table::Roles, self.roles())] {
             names.iter().for_each(|name| self.write(batch, table, name));
         }
+
         self.tokens.clear();
+        self.enabled = enabled;
         // Cap the auth revision so that `epoch`, which shifts it left by one bit, cannot overflow. Subtract one,
         // because the call of `advance` below adds one.
-        (self.enabled, self.revision) = (enabled, revision.clamp(1, u64::MAX >> 2) - 1);
+        self.revision = revision.clamp(1, u64::MAX >> 2) - 1;
         self.advance(batch);
         Ok(())
     }
@@ -184,6 +194,7 @@ impl Auth {
         if !root.has_role(ROOT) {
             return Err(ApiError::RootRoleNotExist);
         }
+
         self.enabled = true;
         self.persist(batch);
         Ok(())
@@ -214,6 +225,7 @@ impl Auth {
         if user.record.since > checked {
             return Err(ApiError::AuthOldRevision);
         }
+
         let token = format!("{}.{index}", request.simple_token);
         self.tokens.add(&token, &request.name, self.revision, now);
         Ok(token)

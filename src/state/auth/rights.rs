@@ -36,6 +36,7 @@ impl Auth {
             Who::User(user) if user.revision == 0 => return Err(ApiError::UserEmpty),
             Who::User(user) => user,
         };
+
         let known = self.users.get(&user.name);
         if known.is_some_and(|known| known.record.since > user.revision) {
             Err(ApiError::AuthOldRevision)
@@ -137,6 +138,7 @@ impl Auth {
         if user.signed && user.revision != self.revision {
             return Err(ApiError::AuthOldRevision);
         }
+
         let known = self.users.get(&user.name);
         let known = known.ok_or(ApiError::PermissionDenied)?;
         if known.has_role(ROOT) || allow(self.rights(known).to(access)) {
@@ -161,6 +163,7 @@ impl Auth {
         if next.is_none() || self.check_root(who).is_ok() {
             return Ok(());
         }
+
         self.check_rights(who, access, |ranges| {
             while let Some(key) = next {
                 let Some(end) = ranges.end_around(key) else {
@@ -176,6 +179,7 @@ impl Auth {
         if let Some(rights) = user.rights.lock().upgrade() {
             return rights;
         }
+
         let mut cache = self.rights.lock();
         let rights = cache
             .entry(user.roles().to_vec())
@@ -199,6 +203,7 @@ impl Auth {
                 Err(_) => {}
             }
         }
+
         Arc::new(rights)
     }
 }

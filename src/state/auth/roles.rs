@@ -17,6 +17,7 @@ impl Auth {
         if self.roles.contains_key(name) {
             return Err(ApiError::RoleAlreadyExist);
         }
+
         let role = Role {
             name: name.as_bytes().to_vec(),
             key_permission: Vec::new(),
@@ -32,6 +33,7 @@ impl Auth {
         if self.enabled && name == ROOT {
             return Err(ApiError::InvalidAuthMgmt);
         }
+
         self.roles.remove(name).ok_or(ApiError::RoleNotFound)?;
         self.write(batch, Table::Roles, name);
         for user in self.take_role(name) {
@@ -41,6 +43,7 @@ impl Auth {
             self.users.values().all(|user| !user.has_role(name)),
             "no user keeps a deleted role"
         );
+
         self.advance(batch);
         Ok(())
     }
@@ -67,6 +70,7 @@ impl Auth {
         if given.key.is_empty() || KeyRange::new(&given.key, &given.range_end).is_empty() {
             return Err(ApiError::InvalidAuthMgmt);
         }
+
         self.change_role(batch, &request.name, |permissions| {
             let same = |permission: &&mut Permission| {
                 permission.key == given.key && permission.range_end == given.range_end
@@ -77,6 +81,7 @@ impl Auth {
                 known.for_each(|permission| permission.perm_type = given.perm_type);
                 return Ok(());
             }
+
             let at = permissions.partition_point(|permission| permission.key <= given.key);
             permissions.insert(at, given.clone());
             Ok(())

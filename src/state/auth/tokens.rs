@@ -72,6 +72,7 @@ impl Tokens {
 
     pub(crate) fn add(&mut self, text: &str, user: &str, revision: u64, now: Uptime) {
         self.sweep(now);
+
         let text: Arc<str> = text.into();
         let known = self.counts.get_key_value(user);
         let user = known.map_or_else(|| user.into(), |(name, _)| name.clone());
@@ -83,6 +84,7 @@ impl Tokens {
         *self.counts.entry(user).or_default() += 1;
         self.queue.push_back(text.clone());
         self.tokens.insert(text, token);
+
         debug_assert!(
             self.tokens.len() <= self.queue.len(),
             "every token is queued for expiry"
@@ -119,6 +121,7 @@ impl Tokens {
         if token.deadline.load(Ordering::Relaxed) <= millis(now) {
             return None;
         }
+
         let later = millis(now + self.ttl);
         token.deadline.fetch_max(later, Ordering::Relaxed);
         Some(token)
@@ -135,10 +138,10 @@ impl Tokens {
 /// `text` is not a simple token.
 pub fn index(text: &str) -> Option<u64> {
     let (letters, index) = text.split_once('.')?;
-    let good =
+    let has_letters =
         letters.len() == LETTERS && letters.bytes().all(|letter| letter.is_ascii_alphabetic());
-    let digits = index.bytes().all(|digit| digit.is_ascii_digit());
-    index.parse().ok().filter(|_| good && digits)
+    let has_digits = index.bytes().all(|digit| digit.is_ascii_digit());
+    index.parse().ok().filter(|_| has_letters && has_digits)
 }
 
 #[cfg(test)]

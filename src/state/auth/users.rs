@@ -77,6 +77,7 @@ impl Auth {
         if self.users.contains_key(&request.name) {
             return Err(ApiError::UserAlreadyExist.into());
         }
+
         let options = request.options.unwrap_or_default();
         let user = authpb::User {
             name: request.name.clone().into_bytes(),
@@ -92,6 +93,7 @@ impl Auth {
             user: Some(user),
             since: self.revision + 1,
         };
+
         self.users.insert(request.name.clone(), User::new(record));
         self.write(batch, Table::Users, &request.name);
         self.advance(batch);
@@ -102,6 +104,7 @@ impl Auth {
         if self.enabled && name == ROOT {
             return Err(ApiError::InvalidAuthMgmt);
         }
+
         self.users.remove(name).ok_or(ApiError::UserNotFound)?;
         self.write(batch, Table::Users, name);
         self.advance(batch);
@@ -144,6 +147,7 @@ impl Auth {
         if user.has_role(&request.role) {
             return Ok(());
         }
+
         self.change_user(batch, &request.user, |known| {
             let roles = &mut known.record.user.get_or_insert_default().roles;
             let at = roles.partition_point(|role| *role < request.role);
@@ -158,9 +162,11 @@ impl Auth {
         batch: &mut Batch,
         request: &AuthUserRevokeRoleRequest,
     ) -> Result<(), Error> {
-        if self.enabled && request.name == ROOT && request.role == ROOT {
+        let demotes_root = request.name == ROOT && request.role == ROOT;
+        if self.enabled && demotes_root {
             return Err(ApiError::InvalidAuthMgmt.into());
         }
+
         self.change_user(batch, &request.name, |known| {
             if !known.has_role(&request.role) {
                 return Err(ApiError::RoleNotGranted.into());
@@ -201,6 +207,7 @@ impl Auth {
         if known.is_some_and(|known| !known.has_password()) {
             return Err(Unlisted::NoPassword.into());
         }
+
         let any_user = || self.users.values().find(|user| !user.hash().is_empty());
         let hash = known.or_else(any_user).map_or(&[][..], User::hash);
         Ok(Secret {

@@ -38,6 +38,7 @@ pub fn added_member_id(peer_urls: &[String], unix_seconds: i64) -> u64 {
 fn hash_member(peer_urls: &[String], rest: &[u8]) -> u64 {
     let mut urls: Vec<&String> = peer_urls.iter().collect();
     urls.sort();
+
     let mut hash = digest::Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
     urls.iter().for_each(|url| hash.update(url.as_bytes()));
     hash.update(rest);
@@ -54,6 +55,7 @@ pub fn cluster_id(member_ids: &[u64]) -> u64 {
 pub fn restored_cluster_id(member_ids: &[u64], data: &[u64]) -> u64 {
     let mut ids = member_ids.to_vec();
     ids.sort_unstable();
+
     let mut hash = digest::Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
     let numbers = ids.iter().chain(data);
     numbers.for_each(|number| hash.update(&number.to_be_bytes()));
@@ -97,14 +99,17 @@ impl Cluster {
                 cluster.members.insert(member.id, member);
             }
         }
+
         for (_, value) in tables::whole_table(view, Table::Alarms)? {
             let alarm: AlarmRecord = decode("table of alarms", &value)?;
             let key = (alarm.member_id, alarm.alarm);
             cluster.alarms.insert(key, alarm.automatic);
         }
+
         if let Some(value) = view.get(Table::Meta, CLUSTER)? {
             cluster.record = decode("cluster record", &value)?;
         }
+
         Ok(cluster)
     }
 
@@ -125,6 +130,7 @@ impl Cluster {
         if self.record.incarnation != 0 && !replaces {
             return;
         }
+
         self.record.forced = self.record.incarnation != 0;
         self.record.incarnation = number;
         self.put_record(batch);
@@ -191,20 +197,16 @@ impl Cluster {
 
     /// Applies a Raft membership: the members, their peer URLs, and which members are voters or are joining as voters.
     pub fn set_membership(&mut self, batch: &mut Batch, membership: &Membership) {
+        let is_gone = |id: &u64| membership.nodes.iter().all(|node| node.id != *id);
+        let gone: Vec<u64> = self.members.keys().copied().filter(is_gone).collect();
+        for id in gone {
+            self.remove_member(batch, id);
+        }
+
         let votes = |id: u64| {
             let mut configs = membership.configs.iter();
             configs.any(|config| config.voters.contains(&id))
         };
-        let gone = |id: &u64| membership.nodes.iter().all(|node| node.id != *id);
-        for id in self
-            .members
-            .keys()
-            .copied()
-            .filter(gone)
-            .collect::<Vec<_>>()
-        {
-            self.remove_member(batch, id);
-        }
         for node in &membership.nodes {
             let old = self.members.get(&node.id);
             let mut member = old.cloned().unwrap_or_else(|| Member {
@@ -216,6 +218,7 @@ impl Cluster {
             member.is_learner = !votes(node.id) && !node.joins;
             self.put_member(batch, member);
         }
+
         debug_assert_eq!(
             self.members.len(),
             membership.nodes.len(),
@@ -243,6 +246,7 @@ impl Cluster {
             if self.record.incarnation != 0 {
                 self.started.insert(id);
             }
+
             self.members.insert(id, member);
             self.write_member(batch, id);
         }
@@ -252,6 +256,7 @@ impl Cluster {
         if self.members.get(&member.id) == Some(&member) {
             return;
         }
+
         let id = member.id;
         self.members.insert(id, member);
         // With `--force-new-cluster`, a member that was just removed can return: see the module comment.
@@ -350,10 +355,13 @@ impl Cluster {
     /// The `--strict-reconfig-check` for adding a member. `connected` counts this member and the voters that it has
     /// been continuously connected to.
     pub fn strict_add(&self, learner: bool, connected: usize) -> Result<(), ApiError> {
-        let (voters, started) = (self.voters().count(), self.started());
+        let voters = self.voters().count();
+        let started = self.started();
         let quorum = quorum(voters + 1);
         let first_addition = voters == 1 && started == 1;
-        if !learner && !first_addition && started < quorum {
+
+        let needs_started_quorum = !learner && !first_addition;
+        if needs_started_quorum && started < quorum {
             return Err(ApiError::MemberNotEnoughStarted);
         }
         if voters != 1 && connected < quorum {
@@ -369,6 +377,7 @@ impl Cluster {
         if member.is_learner {
             return Ok(());
         }
+
         let others = self.voters().count() - 1;
         let started = self.started() - usize::from(!member.name.is_empty());
         let quorum = quorum(others);
@@ -423,19 +432,19 @@ impl Cluster {
         request: &AlarmRequest,
         automatic: bool,
     ) -> Result<Vec<AlarmMember>, Error> {
-        let (id, kind) = (request.member_id, request.alarm);
+        let id = request.member_id;
+        let kind = request.alarm;
         let key = [&id.to_be_bytes()[..], &kind.to_be_bytes()[..]].concat();
         let found = alarm_member(id, kind);
+
         match AlarmAction::try_from(request.action) {
             Ok(AlarmAction::Get) => Ok(self.alarms(kind)),
             Ok(AlarmAction::Activate) if kind == AlarmType::None as i32 => Ok(Vec::new()),
             Ok(AlarmAction::Activate) => {
                 // A client takes over a member's alarm, so that it stays until a client clears it.
-                if self
-                    .alarms
-                    .get(&(id, kind))
-                    .is_none_or(|was| *was && !automatic)
-                {
+                let was_automatic = self.alarms.get(&(id, kind)).copied();
+                let is_takeover = was_automatic == Some(true) && !automatic;
+                if was_automatic.is_none() || is_takeover {
                     self.alarms.insert((id, kind), automatic);
                     let record = AlarmRecord {
                         member_id: id,

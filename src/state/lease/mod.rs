@@ -165,6 +165,7 @@ impl Lessor {
         if key != id.table_key() {
             return Err(damaged(format!("lease {:x} under another key", record.id)));
         }
+
         self.insert(id, record.ttl, record.remaining_ttl, record.generation);
         Ok(())
     }
@@ -204,9 +205,11 @@ impl Lessor {
         now: Uptime,
     ) -> Result<i64, ApiError> {
         self.check_grant(id, ttl)?;
+
         let ttl = ttl.max(1);
         metrics::LEASES_GRANTED.inc();
         metrics::LEASE_TTL.observe(ttl as f64);
+
         self.insert(id, ttl, 0, generation);
         self.persist(batch, id);
         if self.primary {
@@ -220,7 +223,8 @@ impl Lessor {
         let ttl = ttl.clamp(1, Lessor::MAX_TTL);
         match self.leases.get_mut(id) {
             Some(lease) => {
-                (lease.ttl, lease.remaining) = (ttl, 0);
+                lease.ttl = ttl;
+                lease.remaining = 0;
                 self.persist(batch, id);
             }
             None => drop(self.grant(batch, id, ttl, 0, now)),
@@ -234,6 +238,7 @@ impl Lessor {
         for id in checkpointed.map(|(id, _)| *id).collect::<BTreeSet<_>>() {
             self.checkpoint(batch, id, 0);
         }
+
         if self.primary {
             self.promote(now, Duration::ZERO);
         }
@@ -249,6 +254,7 @@ impl Lessor {
             if self.primary { self.len() } else { 0 },
             "each lease has one deadline on the leader, and none on other members"
         );
+
         metrics::LEASES_REVOKED.inc();
         batch.delete(Table::Leases, id.table_key().to_vec());
         Ok(())
@@ -276,6 +282,7 @@ impl Lessor {
             Some(_) => self.detach(key),
             None => {}
         }
+
         if let Some(lease) = self.leases.get_mut(id) {
             let key = Key::from(key);
             lease.keys += 1;
@@ -283,6 +290,7 @@ impl Lessor {
             if lease.deletion_bytes >= BYTES_AT_ONCE {
                 self.large.insert(id);
             }
+
             self.holders.insert(key.clone(), id);
             self.keys.insert((id, key));
             assert_eq!(
@@ -302,6 +310,7 @@ impl Lessor {
             if lease.deletion_bytes < BYTES_AT_ONCE {
                 self.large.remove(&id);
             }
+
             lease.keys -= 1;
             let was_listed = self.keys.remove(&(id, key));
             assert!(was_listed, "an attached key is listed under its lease");
@@ -314,9 +323,11 @@ impl Lessor {
         let count = std::mem::take(&mut lease.keys);
         lease.deletion_bytes = 0;
         self.large.remove(&id);
+
         let attached = self.keys.extract_if((id, Key::default()).., |_| true);
         let keys: Vec<Key> = attached.take(count).map(|(_, key)| key).collect();
         assert_eq!(keys.len(), count, "a lease counts its keys");
+
         // A search for one key takes about as long as passing 16 keys.
         if count > self.holders.len() / 16 {
             self.holders.retain(|_, holder| *holder != id);
@@ -403,6 +414,7 @@ impl Lessor {
         let Some(deadline) = lease.deadline else {
             return Some(FOREVER);
         };
+
         let deadline = self.with_grace(deadline);
         let left = deadline.saturating_sub(now).as_secs() as i64;
         let late = now.saturating_sub(deadline).as_secs() as i64;
@@ -422,15 +434,17 @@ impl Lessor {
         let Some(lease) = self.leases.get(id) else {
             return Renewal::NotFound;
         };
+
         // If the leader was paused, reject the renewal only if the lease had already expired at the last expiry check
         // before the pause. The renewal may have been waiting since that check.
         let checked = self.paused_since(now).unwrap_or(now);
-        if lease
+        let has_expired = lease
             .deadline
-            .is_some_and(|at| self.with_grace(at) <= checked)
-        {
+            .is_some_and(|at| self.with_grace(at) <= checked);
+        if has_expired {
             return Renewal::Expired;
         }
+
         let stale_checkpoint = lease.remaining > 0 || lease.checkpoint_under_way;
         let ttl = lease.ttl;
         self.schedule(id, now, Duration::from_secs(ttl.unsigned_abs()));
@@ -458,6 +472,7 @@ impl Lessor {
             bytes += own;
             bytes == own || bytes <= BYTES_AT_ONCE
         };
+
         let ids = due
             .map(|(_, id)| *id)
             .filter(|id| may_delete(self.deletion_bytes(*id)));
@@ -478,6 +493,7 @@ impl Lessor {
         let deadline = self.leases.get(id)?.deadline?;
         let left = deadline.saturating_sub(now);
         self.plan_checkpoint(id, now, left);
+
         // Round the remaining time up, so that a checkpoint never shortens a lease.
         let remaining_ttl = (left + Duration::from_nanos(999_999_999)).as_secs() as i64;
         self.leases.get_mut(id)?.checkpoint_under_way = remaining_ttl > 0;
@@ -493,6 +509,7 @@ impl Lessor {
         let Some(lease) = self.leases.get_mut(id) else {
             return;
         };
+
         lease.checkpoint_under_way = false;
         lease.remaining = remaining.clamp(0, lease.ttl);
         // Write an unchanged checkpoint too. Imported members may have different ones, and must hash the same writes.
@@ -503,7 +520,9 @@ impl Lessor {
     pub fn promote(&mut self, now: Uptime, extend: Duration) {
         self.primary = true;
         // With very many leases, this call is itself a pause.
-        (self.scanned, self.grace) = (Some(now), now..now);
+        self.scanned = Some(now);
+        self.grace = now..now;
+
         let mut order: Vec<(Uptime, LeaseId)> = self
             .leases
             .iter()
@@ -513,6 +532,7 @@ impl Lessor {
         if order.len() >= SPREAD_FROM {
             spread(&mut order);
         }
+
         let mut checkpoints = Vec::new();
         for (deadline, id) in &order {
             if let Some(lease) = self.leases.get_mut(*id) {
@@ -569,6 +589,7 @@ impl Lessor {
         let Some(lease) = self.leases.get_mut(id) else {
             return;
         };
+
         let deadline = now + left;
         if let Some(old) = lease.deadline.replace(deadline) {
             self.deadlines.remove(&(old, id));
@@ -581,6 +602,7 @@ impl Lessor {
         let Some(lease) = self.leases.get_mut(id) else {
             return;
         };
+
         let next = next_checkpoint(now, left);
         if let Some(old) = std::mem::replace(&mut lease.checkpoint_at, next) {
             self.checkpoints.remove(&(old, id));
@@ -594,6 +616,7 @@ impl Lessor {
         let Some(lease) = self.leases.get(id) else {
             return;
         };
+
         if let Some(at) = lease.deadline {
             self.deadlines.remove(&(at, id));
         }
@@ -614,6 +637,7 @@ impl Lessor {
     pub(crate) fn validate(&self) {
         let by_key = self.holders.iter().map(|(key, id)| (*id, key.clone()));
         assert_eq!(self.keys, by_key.collect());
+
         let mut attached = 0;
         for (id, lease) in self.leases.iter() {
             assert_eq!(self.keys(*id).map(Iterator::count), Some(lease.keys));
@@ -625,6 +649,7 @@ impl Lessor {
         }
         assert_eq!(attached, self.keys.len(), "a key has an unknown lease");
         assert_eq!(self.leases.iter().count(), self.len());
+
         let scheduled = |at: fn(&Lease) -> Option<Uptime>| -> BTreeSet<(Uptime, LeaseId)> {
             let all = self.leases.iter();
             all.filter_map(|(id, lease)| Some((at(lease)?, *id)))

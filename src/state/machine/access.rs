@@ -39,6 +39,7 @@ impl Machine {
                 if is_3_4 && !txn.success.iter().chain(&txn.failure).any(is_put) => {}
             (checked, _) => checked?,
         }
+
         let is_outdated = self.auth.is_enabled() && who.revision() < self.auth.revision();
         let who = match who {
             Who::User(user) => Who::user(&user.name, EVERY_REVISION),
@@ -49,6 +50,7 @@ impl Machine {
                 .keys(LeaseId(id))
                 .is_some_and(|mut keys| keys.next().is_some())
         };
+
         match class(command) {
             Class::Other if matches!(command, changes_users!()) => self.auth.check_root(&who),
             Class::Revoke(request)
@@ -98,6 +100,7 @@ impl Machine {
         if !self.auth.is_enabled() {
             return Ok(());
         }
+
         match class(command) {
             Class::Put(request) => self.check_put(who, request, &mut BTreeSet::new()),
             Class::Delete(request) => self.check_delete(who, request),
@@ -120,6 +123,7 @@ impl Machine {
         if checked.insert(request.lease) {
             self.check_lease(who, Access::Write, LeaseId(request.lease))?;
         }
+
         if request.prev_kv {
             self.auth.check_keys(who, Access::Read, &request.key, &[])
         } else {
@@ -129,8 +133,8 @@ impl Machine {
 
     fn check_delete(&self, who: &Who, request: &DeleteRangeRequest) -> Result<(), ApiError> {
         let check = |access| {
-            let (key, end) = (&request.key, &request.range_end);
-            self.auth.check_keys(who, access, key, end)
+            self.auth
+                .check_keys(who, access, &request.key, &request.range_end)
         };
         check(Access::Write)?;
         if request.prev_kv {
@@ -141,8 +145,8 @@ impl Machine {
     }
 
     pub(super) fn check_range(&self, who: &Who, request: &RangeRequest) -> Result<(), ApiError> {
-        let (key, end) = (&request.key, &request.range_end);
-        self.auth.check_keys(who, Access::Read, key, end)
+        self.auth
+            .check_keys(who, Access::Read, &request.key, &request.range_end)
     }
 
     /// Checks both branches and all nested transactions, whichever are taken. Otherwise the error would reveal which
@@ -154,9 +158,10 @@ impl Machine {
         checked: &mut BTreeSet<i64>,
     ) -> Result<(), ApiError> {
         for compare in &request.compare {
-            let (key, end) = (&compare.key, &compare.range_end);
-            self.auth.check_keys(who, Access::Read, key, end)?;
+            self.auth
+                .check_keys(who, Access::Read, &compare.key, &compare.range_end)?;
         }
+
         for op in request.success.iter().chain(&request.failure) {
             match &op.request {
                 Some(Request::RequestRange(request)) => self.check_range(who, request)?,

@@ -41,6 +41,7 @@ impl StateHash {
             let both = u128::from_le_bytes(*block);
             hash = mix(both as u64 ^ KEYS[1], (both >> 64) as u64 ^ hash);
         }
+
         let mut tail = [0; 16];
         tail[..rest.len()].copy_from_slice(rest);
         let both = u128::from_le_bytes(tail);

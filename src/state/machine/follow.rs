@@ -41,6 +41,7 @@ impl Machine {
         if request.revision != self.store.revision() {
             return Err(Unlisted::OtherRevision.into());
         }
+
         match step {
             Step::Begin(_) => self.replace_fences(batch, &fences, Some(following))?,
             Step::Changes(changes) => self.follow_changes(batch, now, changes, origin)?,
@@ -52,6 +53,7 @@ impl Machine {
                     !self.cluster.has_alarm(AlarmType::Corrupt),
                     "an open copy accepts writes"
                 );
+
                 // Renew all leases, because clients have so far sent their renewals to the source cluster.
                 self.lessor.renew_all(batch, now);
             }
@@ -64,6 +66,7 @@ impl Machine {
         let alarms = self.cluster.alarms(AlarmType::Corrupt as i32);
         let fences: Option<Vec<Fence>> = alarms.iter().map(Fence::of).collect();
         let fences = fences.ok_or(ApiError::Corrupt)?;
+
         let following = Fence::new(Stage::Following, source);
         match step {
             Step::Begin(_) if fences.is_empty() && !self.is_unused() => Err(Unlisted::NotEmpty),
@@ -108,11 +111,9 @@ impl Machine {
         origin: &Origin,
     ) -> Result<(), Error> {
         self.store.append(batch, changes, origin)?;
-        for kv in changes
-            .records
-            .iter()
-            .filter_map(|record| record.kv.as_ref())
-        {
+
+        let records = changes.records.iter();
+        for kv in records.filter_map(|record| record.kv.as_ref()) {
             if !self.lessor.exists(LeaseId(kv.lease)) {
                 self.lessor
                     .set(batch, LeaseId(kv.lease), PROVISIONAL_TTL, now);
@@ -129,10 +130,12 @@ impl Machine {
         for lease in &leases.granted {
             self.lessor.set(batch, LeaseId(lease.id), lease.ttl, now);
         }
+
         for id in leases.revoked.iter().copied().map(LeaseId) {
             // Keep a revoked lease while it has keys. Their deletion arrives later, as a revision of the source
             // cluster.
-            if self.lessor.keys(id).map(|mut keys| keys.next()) == Some(None) {
+            let is_unused = self.lessor.exists(id) && self.lessor.key_count(id) == 0;
+            if is_unused {
                 self.lessor.revoke(batch, id).expect("the lease exists");
             }
         }

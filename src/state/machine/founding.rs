@@ -59,6 +59,7 @@ pub fn found(
     skipped: u64,
 ) -> tables::Result<Batch> {
     snapshot.check_keys(&Store::restore(view, 0)?)?;
+
     let mut batch = Batch::default();
     if skipped > 0 {
         let revision = snapshot.revision;
@@ -70,9 +71,11 @@ pub fn found(
             })?;
         compact::begin_at(&mut batch, sum);
     }
+
     let mut cluster = Cluster::restore(view)?;
     super::set_membership(&mut cluster, &mut batch, context, membership);
     cluster.forget_incarnation(&mut batch);
+
     // Members that are restored from different snapshots get different state hashes.
     let mut hash = StateHash(snapshot.state_hash);
     Ok(super::seal(&mut hash, batch, context))

@@ -149,11 +149,13 @@ impl Machine {
         }
         let mut attach = |kv: &KeyValue| lessor.attach(&kv.key, LeaseId(kv.lease));
         let store = Store::restore_from(loaded, view, options.cache_bytes, &mut attach)?;
+
         let (applied, hash) = match view.get(Table::Meta, APPLIED)? {
             Some(mark) => read_mark(&mark)?,
             None => (None, StateHash::default()),
         };
         let membership = read_membership(view)?;
+
         Ok(Machine {
             store,
             lessor,
@@ -183,6 +185,7 @@ impl Machine {
         if parts.is_empty() {
             return None;
         }
+
         let mut values = Values::new(&self.store, parts.iter().copied());
         for part in parts {
             values.add(&self.store, part);
@@ -210,11 +213,13 @@ impl Machine {
             Some(error) => return Err(Fault::Stopped(error.to_string())),
             None => {}
         }
+
         let mut batch = Batch::default();
         let mut outcomes = Vec::with_capacity(proposals.len());
         for proposal in proposals {
             outcomes.push(self.apply_one(&mut batch, context, proposal, values.as_ref())?);
         }
+
         self.store.end_entry();
         let writes = self.seal(batch, context);
         Ok(Effect { writes, outcomes })
@@ -233,6 +238,7 @@ impl Machine {
         revision: i64,
     ) -> Batch {
         self.step(context);
+
         let mut batch = Batch::default();
         if let Some(membership) = membership {
             let record = set_membership(self.cluster_mut(), &mut batch, context, membership);
@@ -243,6 +249,7 @@ impl Machine {
             self.cluster_mut()
                 .set_incarnation(&mut batch, incarnation, replaces);
         }
+
         self.store.raise_revision(&mut batch, revision);
         self.seal(batch, context)
     }
@@ -333,10 +340,13 @@ impl Machine {
                 context.index
             )));
         };
+
         let header = command::header(proposal);
         let who = header.map_or(Who::Anonymous, Who::of);
-        let (before, known) = (batch.writes.len(), self.store.events_so_far().len());
+        let writes_before = batch.writes.len();
+        let events_before = self.store.events_so_far().len();
         let revision_before = self.store.revision();
+
         let is_3_4 = header.is_some_and(|header| header.from_etcd_3_4);
         let allowed = if command::is_from_etcd(proposal) {
             self.check_as_etcd(&who, command, is_3_4)
@@ -347,10 +357,11 @@ impl Machine {
         let reply =
             allowed.and_then(|()| self.dispatch(batch, context, &who, command, proposal, values));
         assert!(
-            reply.is_ok() || batch.writes.len() == before,
+            reply.is_ok() || batch.writes.len() == writes_before,
             "a refused command left changes"
         );
-        let events = self.store.events_so_far()[known..].to_vec();
+
+        let events = self.store.events_so_far()[events_before..].to_vec();
         assert!(
             matches!(command, Command::Follow(_))
                 || events.is_empty() == (self.store.revision() == revision_before),
@@ -368,10 +379,12 @@ impl Machine {
                 || self.store.revision() <= revision_before + 1,
             "a command takes at most one revision"
         );
+
         // A lease revocation has already detached its keys.
         if !matches!(command, Command::LeaseRevoke(_) | Command::LeaseExpire(_)) {
             self.follow(&events);
         }
+
         // Report an exceeded quota only if the command succeeded. Its success shows that there is no NOSPACE alarm yet.
         let out_of_space =
             reply.is_ok() && self.is_over_quota(command::cost(command), context.size);
@@ -380,6 +393,7 @@ impl Machine {
             reply.is_ok() || ranges.is_empty(),
             "a rejected command reads nothing"
         );
+
         Ok(Outcome {
             events,
             reply,
@@ -410,6 +424,7 @@ impl Machine {
     ) -> Result<Reply, Error> {
         let origin = proposal.origin.as_ref().unwrap_or(&NO_ORIGIN);
         let now = context.now;
+
         Ok(match command {
             Command::Put(request) => {
                 let leases = |id| self.lessor.exists(LeaseId(id));
@@ -477,8 +492,11 @@ impl Machine {
             Command::V2(request) => Reply::V2(self.v2.apply(batch, request, origin.wall_time_ms)),
             Command::V2Expire(_) => Reply::V2Expire(self.v2.expire(batch, origin.wall_time_ms)),
             Command::Authenticate(request) => {
-                let (checked, before) = (who.revision(), context.index - 1);
-                Reply::Authenticate(self.auth.authenticate(request, checked, before, now)?)
+                let previous_index = context.index - 1;
+                let token = self
+                    .auth
+                    .authenticate(request, who.revision(), previous_index, now)?;
+                Reply::Authenticate(token)
             }
             Command::AuthEnable(_) => Reply::Auth(self.auth.enable(batch)?),
             Command::AuthDisable(_) => {
@@ -516,6 +534,7 @@ impl Machine {
         if !self.cluster.has_alarms() {
             return Ok(());
         }
+
         if command::changes_data(command) && self.cluster.has_alarm(AlarmType::Corrupt) {
             return Err(ApiError::Corrupt);
         }
@@ -545,11 +564,13 @@ impl Machine {
     /// Deletes the keys of a lease in one revision, then the lease.
     fn revoke(&mut self, batch: &mut Batch, id: LeaseId, origin: &Origin) -> Result<(), ApiError> {
         let keys = self.lessor.take_keys(id).ok_or(ApiError::LeaseNotFound)?;
-        let (lease, count) = (id.0, keys.len());
+        let lease = id.0;
+        let count = keys.len();
         let deleted = self
             .store
             .delete_keys(batch, keys, Source { origin, lease });
         debug_assert_eq!(deleted, count, "every key of a lease exists");
+
         self.lessor.revoke(batch, id)?;
         Ok(())
     }
@@ -579,7 +600,8 @@ impl Machine {
 
     fn set_attributes(&mut self, batch: &mut Batch, request: &ClusterMemberAttrSetRequest) {
         if let Some(attributes) = &request.member_attributes {
-            let (name, urls) = (&attributes.name, &attributes.client_urls);
+            let name = &attributes.name;
+            let urls = &attributes.client_urls;
             self.cluster_mut()
                 .set_attributes(batch, request.member_id, name, urls);
         }

@@ -42,10 +42,12 @@ impl Machine {
         let after_last = response.keys.last().map(|last| [last, &[0][..]].concat());
         let from = after_last.unwrap_or_default();
         let Some(keys) = self.lessor.keys_from(LeaseId(response.id), &from) else {
-            (response.ttl, response.granted_ttl) = (-1, 0);
+            response.ttl = -1;
+            response.granted_ttl = 0;
             response.keys.clear();
             return false;
         };
+
         let mut bytes = 0;
         for key in keys {
             if bytes >= KEYS_STEP_BYTES {

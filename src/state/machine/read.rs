@@ -55,6 +55,7 @@ impl Machine {
             let key = KeyRange::new(&change.key, &[]);
             self.auth.check_range(who, Access::Read, &key)?;
         }
+
         let changes = changes
             .iter()
             .map(|change| (&change.key[..], change.revision));

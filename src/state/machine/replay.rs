@@ -42,7 +42,9 @@ impl Replay {
         leases: &[LeaseRecord],
         origin: &Origin,
     ) -> Result<(), Error> {
-        let (machine, now) = (&mut self.machine, Uptime::default());
+        let machine = &mut self.machine;
+        let now = Uptime::default();
+
         let used = changes
             .records
             .iter()
@@ -53,6 +55,7 @@ impl Replay {
         for lease in leases {
             machine.lessor.set(batch, LeaseId(lease.id), lease.ttl, now);
         }
+
         machine.follow_changes(batch, now, changes, origin)?;
         let events = machine.store.end_entry();
         machine.follow(&events);
@@ -61,7 +64,9 @@ impl Replay {
 
     /// Removes all old versions, and the added leases that have no keys. Passes the changes of the tables to `write`.
     pub fn compact<E>(&mut self, write: &mut dyn FnMut(Batch) -> Result<(), E>) -> Result<(), E> {
-        let (machine, mut batch) = (&mut self.machine, Batch::default());
+        let machine = &mut self.machine;
+        let mut batch = Batch::default();
+
         let is_unused = |id: &LeaseId| machine.lessor.key_count(*id) == 0;
         for id in Vec::from_iter(self.added.extract_if(.., is_unused)) {
             machine
@@ -69,6 +74,7 @@ impl Replay {
                 .revoke(&mut batch, id)
                 .expect("an added lease exists");
         }
+
         let revision = machine.store.revision();
         if revision > machine.store.compacted() {
             machine
@@ -76,10 +82,12 @@ impl Replay {
                 .compact(&mut batch, revision)
                 .expect("the revision exists");
         }
+
         // The ID of a restored cluster depends on the hash, so members from different revisions reject each other.
         machine.hash.number(revision as u64);
         machine.small.apply(&batch);
         write(batch)?;
+
         loop {
             let (batch, progress) = machine.store.compact_at_most(usize::MAX);
             write(batch)?;

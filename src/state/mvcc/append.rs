@@ -27,6 +27,7 @@ impl Store {
         origin: &Origin,
     ) -> Result<(), Unlisted> {
         self.check_append(changes).ok_or(Unlisted::OtherHistory)?;
+
         let has_gaps = changes.compacted > self.revision;
         let mut encoder = Encoder::new(origin);
         for (kv, version) in changes.records.iter().filter_map(parts) {
@@ -34,6 +35,7 @@ impl Store {
             let before = self.index.get_at(&kv.key, at.main - 1);
             let before = before.map_or(Handle::NONE, |(_, handle)| handle);
             self.index.restore(&kv.key, version);
+
             let (bytes, event) = if version.is_tombstone() {
                 let (bytes, kv) = encoder.tombstone(&kv.key, at);
                 (bytes, Event::delete(kv))
@@ -46,6 +48,7 @@ impl Store {
             self.log(batch, at, bytes, event.after(before));
             self.revision = at.main;
         }
+
         self.revision = self.revision.max(changes.compacted);
         if changes.compacted > self.compacted().max(0) {
             let compacted = self.compact(batch, changes.compacted);
@@ -62,6 +65,7 @@ impl Store {
         if revision <= self.revision || revision > MAX_REVISION {
             return;
         }
+
         self.revision = revision;
         let compacted = self.compact(batch, revision);
         compacted.expect("it is the revision, and after the last compaction");
@@ -73,24 +77,28 @@ impl Store {
             main: self.revision,
             sub: u32::MAX,
         };
+
         for record in &changes.records {
             let (kv, version) = parts(record)?;
             let at = version.modified;
             let stored = || self.index.get(&kv.key).map(|(version, _)| version);
             let before = newest.insert(&kv.key, version).or_else(stored);
             let before = before.filter(|before| !before.is_tombstone());
+
             let continues = if at.main <= changes.compacted {
                 at > last && may_follow(before, version)
             } else {
-                let is_next = at == Revision::after(last.main.max(changes.compacted))
-                    || at.main == last.main && at.sub.checked_sub(1) == Some(last.sub);
-                is_next && follows(before, version)
+                let starts_revision = at == Revision::after(last.main.max(changes.compacted));
+                let continues_revision =
+                    at.main == last.main && at.sub.checked_sub(1) == Some(last.sub);
+                (starts_revision || continues_revision) && follows(before, version)
             };
             if !continues {
                 return None;
             }
             last = at;
         }
+
         (changes.compacted <= MAX_REVISION).then_some(())
     }
 }
@@ -106,6 +114,7 @@ fn parts(record: &FollowRecord) -> Option<(&KeyValue, Version)> {
         created: kv.create_revision,
         version: kv.version,
     };
+
     let is_valid = match kv.version {
         0 => kv.create_revision == 0,
         1..=MAX_VERSION => (1..=kv.mod_revision).contains(&kv.create_revision),
@@ -127,7 +136,8 @@ fn follows(before: Option<Version>, next: Version) -> bool {
 /// between.
 fn may_follow(before: Option<Version>, next: Version) -> bool {
     before.is_none_or(|before| {
-        next.is_tombstone() || next.created == before.created && next.version > before.version
+        let is_later_put = next.created == before.created && next.version > before.version;
+        next.is_tombstone() || is_later_put
     })
 }
 

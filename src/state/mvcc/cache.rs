@@ -50,9 +50,12 @@ impl Cache {
         let header = encoded_len_varint(lease as u64) + encoded_len_varint(value.len() as u64);
         let size = header + value.len();
         let leased = u64::from(lease != 0) * LEASED;
-        if size > 1 << self.chunk_bits || self.budget >> self.chunk_bits == 0 {
+        let exceeds_chunk = size > 1 << self.chunk_bits;
+        let is_disabled = self.budget >> self.chunk_bits == 0;
+        if exceeds_chunk || is_disabled {
             return Handle::new(Handle::BARE.get() | leased);
         }
+
         let room = self
             .chunks
             .back()
@@ -60,12 +63,14 @@ impl Cache {
         if room < size {
             self.open_chunk();
         }
+
         let number = self.first + self.chunks.len() as u64 - 1;
         let chunk = self.chunks.back_mut().expect("a chunk was just opened");
         let handle = Handle::new(leased | number << self.chunk_bits | chunk.len() as u64);
         encode_varint(lease as u64, chunk);
         encode_varint(value.len() as u64, chunk);
         chunk.extend_from_slice(value);
+
         assert!(
             chunk.len() <= 1 << self.chunk_bits,
             "every offset in a chunk fits into a handle"
@@ -83,6 +88,7 @@ impl Cache {
         let number = place >> self.chunk_bits;
         let offset = place & ((1 << self.chunk_bits) - 1);
         let chunk = self.chunks.get(number.checked_sub(self.first)? as usize)?;
+
         let mut rest = chunk.get(offset as usize..)?;
         let lease = decode_varint(&mut rest).ok()? as i64;
         let length = decode_varint(&mut rest).ok()? as usize;
@@ -137,6 +143,7 @@ impl Cache {
             chunk = self.chunks.pop_front().expect("there is one");
             self.first += 1;
         }
+
         chunk.clear();
         chunk.reserve_exact(1 << self.chunk_bits);
         self.chunks.push_back(chunk);

@@ -108,9 +108,11 @@ impl Checkpoint {
     fn keys(&mut self, store: &Store, cursor: Cursor, lease: &dyn Fn(&[u8]) -> i64) -> Vec<u8> {
         let mut out = Vec::with_capacity(BLOCK_BYTES + 4096);
         out.push(KEYS);
-        let (mut last, mut seen) = (Vec::new(), 0);
+        let mut last = Vec::new();
+        let mut seen = 0;
         let mut next = None;
         let mut piece = Vec::new();
+
         let visit = &mut |key: &[u8], mut versions: Versions<'_>| {
             if seen == BLOCK_KEYS || out.len() >= BLOCK_BYTES {
                 next = Some(Cursor {
@@ -120,6 +122,7 @@ impl Checkpoint {
                 return ControlFlow::Break(());
             }
             seen += 1;
+
             let begun = key == cursor.key;
             if begun {
                 versions.skip_to_after(cursor.after);
@@ -129,12 +132,15 @@ impl Checkpoint {
             let Some(end) = piece.last() else {
                 return ControlFlow::Continue(());
             };
-            self.keys += u64::from(!begun || cursor.after == Revision::default());
+
+            let is_first_piece = !begun || cursor.after == Revision::default();
+            self.keys += u64::from(is_first_piece);
             self.versions += piece.len() as u64;
             put_key(&mut out, &last, key, lease(key));
             put_versions(&mut out, &piece);
             last.clear();
             last.extend_from_slice(key);
+
             if piece.len() == VERSIONS_PER_PIECE {
                 next = Some(Cursor {
                     key: key.to_vec(),
@@ -144,6 +150,7 @@ impl Checkpoint {
             }
             ControlFlow::Continue(())
         };
+
         store.index.export(&cursor.key, self.revision, visit);
         self.stage = next.map_or(Stage::End, Stage::Keys);
         out
@@ -230,6 +237,7 @@ impl Loaded {
         if !reading.ended {
             return Err(damaged("it has no end".into()));
         }
+
         Ok(Loaded {
             revision: reading.revision,
             index: reading.index.finish(compacted),
@@ -272,15 +280,19 @@ struct Reading {
 impl Reading {
     fn block(&mut self, block: &[u8]) -> Option<()> {
         let (kind, mut rest) = block.split_first()?;
-        if self.ended || (*kind == HEAD) != (self.blocks == 0) {
+        let is_head_misplaced = (*kind == HEAD) != (self.blocks == 0);
+        if self.ended || is_head_misplaced {
             return None;
         }
+
         match *kind {
             HEAD => self.head(&mut rest)?,
             END => {
                 self.ended = true;
                 let counts = (number(&mut rest)?, number(&mut rest)?);
-                (counts == (self.index.keys(), self.versions)).then_some(())?;
+                if counts != (self.index.keys(), self.versions) {
+                    return None;
+                }
             }
             KEYS => {
                 let mut last = Vec::new();
@@ -309,10 +321,12 @@ impl Reading {
         last.truncate(shared);
         last.extend_from_slice(&rest[..more]);
         rest.advance(more);
+
         let lease = number(rest)? as i64;
         if lease != 0 {
             self.leases.push((last.clone(), lease));
         }
+
         let mut before = 0;
         for _ in 0..number(rest)? {
             let version = version(rest, before)?;

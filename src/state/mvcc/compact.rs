@@ -110,6 +110,7 @@ impl Compactor {
             hash: None,
             begun: true,
         });
+
         Ok(Compactor {
             compacted,
             finished,
@@ -143,6 +144,7 @@ impl Compactor {
         self.jobs.pop_front();
         self.pending_deletes.shrink_to_fit();
         self.finished = job.revision;
+
         let mut answers = self.answers.iter();
         let answer = answers.find(|answer| {
             (answer.hash_revision, answer.compact_revision) == (job.revision, job.previous)
@@ -171,6 +173,7 @@ impl Store {
         if at.main > compacted {
             return true;
         }
+
         match self.index.get_at(&record.kv.key, compacted) {
             Some((live, _)) => live.modified == at,
             None => at.main == compacted && record.is_tombstone(),
@@ -237,6 +240,7 @@ impl Store {
         if revision > self.revision {
             return Err(ApiError::FutureRev.into());
         }
+
         let newest = self.compactor.jobs.back();
         debug_assert!(
             newest.is_none_or(|job| job.revision == self.compacted()),
@@ -246,6 +250,7 @@ impl Store {
             // Only writes during a compaction enlarge its slices.
             self.compactor.written = 0;
         }
+
         begin_at(batch, revision);
         self.compactor.jobs.push_back(Job {
             revision,
@@ -308,6 +313,7 @@ impl Store {
         if self.compactor.is_pinned() || self.waits_for_checkpoint() {
             return (batch, Progress::Held);
         }
+
         let target = job.revision.min(lowest);
         self.compactor.jobs[0].begun = true;
         // Reclaim twice as many records as were written since the last slice, so that the compaction finishes under any
@@ -317,23 +323,27 @@ impl Store {
         if target > self.compactor.reclaimed {
             self.free(target, share * SLICE_LEAVES);
         }
-        while target <= self.compactor.reclaimed
-            && batch.writes.len() < records.min(share * SLICE_RECORDS)
+
+        let is_index_done = target <= self.compactor.reclaimed;
+        let max_deletes = records.min(share * SLICE_RECORDS);
+        while is_index_done
+            && batch.writes.len() < max_deletes
             && let Some(Reverse(at)) = self.compactor.pending_deletes.pop()
         {
             self.records -= 1;
             batch.delete(Table::Revisions, Bytes::copy_from_slice(&record::key(at)));
         }
+
         let settled = self.compactor.pending_deletes.is_empty();
         if settled && self.compactor.reclaimed >= job.revision {
             self.compactor.finish(job);
             self.write_finished(&mut batch);
         }
+
+        let has_reached_pin = target == lowest && is_index_done;
         let progress = match self.compactor.jobs.front() {
             None => Progress::Done,
-            Some(_) if settled && target == lowest && target <= self.compactor.reclaimed => {
-                Progress::Held
-            }
+            Some(_) if settled && has_reached_pin => Progress::Held,
             Some(_) => Progress::More,
         };
         (batch, progress)
@@ -350,6 +360,7 @@ impl Store {
             freed.iter().all(|at| at.main <= target),
             "a compaction frees no version after its revision"
         );
+
         let freed = freed.into_iter().map(Reverse);
         self.compactor.pending_deletes.extend(freed);
     }

@@ -88,6 +88,7 @@ impl Event {
             EventType::Delete => DELETE,
         };
         let body = kind.len() + field(&self.kv) + prev_kv.map_or(0, field);
+
         let mut out = BytesMut::with_capacity(1 + encoded_len_varint(body as u64) + body);
         out.extend_from_slice(&[EVENTS_TAG]);
         encode_varint(body as u64, &mut out);

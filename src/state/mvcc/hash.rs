@@ -51,7 +51,8 @@ struct Page {
 impl Page {
     fn new(pairs: Vec<Pair>, compacted: i64) -> tables::Result<Page> {
         let size = pairs.iter().map(|(key, value)| 2 * key.len() + value.len());
-        let (mut bytes, mut old) = (Vec::with_capacity(size.sum()), Vec::new());
+        let mut bytes = Vec::with_capacity(size.sum());
+        let mut old = Vec::new();
         for pair in pairs {
             let start = bytes.len();
             let (at, key) = record::append_for_hash(&mut bytes, &pair)?;
@@ -81,12 +82,14 @@ impl HashScan {
     pub fn start(store: &Store, revision: i64) -> Result<HashScan, ApiError> {
         let compacted = store.compacted();
         let known = store.compactor.remembered(revision);
-        if known.is_none() && revision > 0 && revision < compacted {
+        let is_compacted = revision > 0 && revision < compacted;
+        if is_compacted && known.is_none() {
             return Err(ApiError::Compacted);
         }
         if revision > store.revision() {
             return Err(ApiError::FutureRev);
         }
+
         let revision = if revision == 0 {
             store.revision()
         } else {
@@ -146,6 +149,7 @@ impl HashScan {
                 hash_revision: self.revision,
             }));
         };
+
         let mut from = 0;
         for (at, key, place) in page.old {
             let live = store.index.get_at(&key, self.kept_at);

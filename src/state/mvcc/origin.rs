@@ -69,6 +69,7 @@ pub(super) fn encode(Source { origin, lease }: Source<'_>) -> Vec<u8> {
         Kind::Unknown => record::put_int(&mut out, 4, origin.wall_time_ms),
         _ => pack(origin, lease, &mut out),
     }
+
     let length = (out.len() - 2) as u16;
     out[..2].copy_from_slice(&length.to_le_bytes());
     out
@@ -78,6 +79,7 @@ fn pack(origin: &Origin, lease: i64, out: &mut Vec<u8>) {
     let flags = out.len();
     out.push(PACKED | origin.kind() as u8);
     out.extend_from_slice(&origin.wall_time_ms.to_le_bytes()[..6]);
+
     match origin.address.parse() {
         Ok(IpAddr::V4(ip)) => {
             out[flags] |= IPV4;
@@ -92,6 +94,7 @@ fn pack(origin: &Origin, lease: i64, out: &mut Vec<u8>) {
     if has_lease(origin.kind()) {
         out.extend_from_slice(&lease.to_le_bytes());
     }
+
     let mut name = &origin.user;
     if name.is_empty() {
         out[flags] |= CERTIFICATE;
@@ -108,6 +111,7 @@ pub(super) fn decode(stored: &[u8]) -> Option<Origin> {
     else {
         return Origin::decode(stored).ok();
     };
+
     let mut time = [0; 8];
     time[..6].copy_from_slice(&take::<6>(&mut rest)?);
     let mut origin = Origin {
@@ -115,6 +119,7 @@ pub(super) fn decode(stored: &[u8]) -> Option<Origin> {
         wall_time_ms: i64::from_le_bytes(time),
         ..Origin::default()
     };
+
     if flags & IPV4 != 0 {
         origin.address = IpAddr::from(take::<4>(&mut rest)?).to_string();
     } else if flags & IPV6 != 0 {
@@ -123,6 +128,7 @@ pub(super) fn decode(stored: &[u8]) -> Option<Origin> {
     if has_lease(origin.kind()) {
         origin.lease = i64::from_le_bytes(take(&mut rest)?);
     }
+
     let name = str::from_utf8(rest).ok()?.to_string();
     match flags & CERTIFICATE {
         0 => origin.user = name,
@@ -151,6 +157,7 @@ impl Store {
             };
             Some(version.modified).filter(|at| at.main == revision)
         };
+
         Changes {
             records: changes.map(find).collect(),
             pin: self.pin(compacted),
@@ -189,6 +196,7 @@ impl Changes {
         for (revision, at) in by_revision.collect::<BTreeMap<_, _>>() {
             origins.insert(revision, record::load_origin(view, at)?);
         }
+
         let origin = |at: &Option<Revision>| at.map(|at| origins[&at.main].clone());
         let origins = self.records.iter().map(origin);
         Ok(origins.map(Option::unwrap_or_default).collect())
@@ -231,16 +239,23 @@ impl Timeline {
         // A restore can skip revisions, so read the first existing revision at or after the given one.
         let first_from = |revision| record::first_origin(view, revision, self.newest);
         let (mut low, mut high) = (self.oldest, self.newest + 1);
-        let (mut before, mut after) = (None, None);
+        let mut before = None;
+        let mut after = None;
+
         while low < high {
             let middle = low.midpoint(high);
             match first_from(middle)? {
                 Some(origin) if origin.wall_time_ms <= time_ms => {
-                    (low, before) = (middle + 1, Some(origin));
+                    low = middle + 1;
+                    before = Some(origin);
                 }
-                origin => (high, after) = (middle, origin),
+                origin => {
+                    high = middle;
+                    after = origin;
+                }
             }
         }
+
         // The result is not exact next to a change whose real time is unknown. A change imported from etcd's files has
         // no time, and a change copied by a migration has the time of the copy.
         let is_known = before.is_none_or(|before| before.wall_time_ms != 0)

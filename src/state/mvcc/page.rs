@@ -87,6 +87,7 @@ impl Page {
         // Add a quarter, because later keys may be a little longer.
         let bytes = more.saturating_mul(average + average / 4);
         let bytes = bytes.min(MAX_EXPECTED_BYTES);
+
         // Ignore a failed reservation: it is only an estimate, and the buffers grow on demand.
         let _ = self.bytes.try_reserve_exact(bytes);
         let _ = self.ends.try_reserve_exact(more);
@@ -144,9 +145,12 @@ impl Page {
         if self.gaps.is_empty() {
             return Ok(());
         }
+
         let mut missing: Vec<_> = self.gaps.iter().map(|gap| gap.at).zip(0usize..).collect();
         missing.sort_unstable();
-        let (mut records, mut loaded) = (view.records(), 0);
+
+        let mut records = view.records();
+        let mut loaded = 0;
         for (_, gap) in missing {
             if is_enough(loaded) {
                 return Ok(());
@@ -165,12 +169,15 @@ impl Page {
         keys_only: bool,
     ) -> tables::Result<()> {
         let mut records = view.records();
-        let (mut gaps, mut loaded) = (self.gaps.iter_mut().peekable(), 0);
+        let mut gaps = self.gaps.iter_mut().peekable();
+        let mut loaded = 0;
+
         for (item, end) in self.ends.iter().enumerate() {
             if let Some(gap) = gaps.next_if(|gap| gap.item == item) {
                 loaded += gap.load(&mut records, keys_only)?;
             }
-            if end - HEADROOM_BYTES + loaded > most && item > 0 {
+            let bytes_so_far = end - HEADROOM_BYTES + loaded;
+            if bytes_so_far > most && item > 0 {
                 self.truncate(item);
                 break;
             }
@@ -206,6 +213,7 @@ impl Page {
         let mut out =
             Vec::with_capacity(self.bytes.len().max(HEADROOM_BYTES) + loaded + Tail::LONGEST);
         out.resize(HEADROOM_BYTES, 0);
+
         let mut from = self.start(0);
         for gap in &self.gaps {
             let to = self.start(gap.item);
@@ -235,6 +243,7 @@ pub(super) fn finish(mut keys: Encoded, tail: Tail<'_>) -> Encoded {
         header_bytes.put_slice(&[HEADER, length as u8]);
         header.encode_raw(&mut header_bytes);
     }
+
     record::put_int(&mut keys.bytes, 3, i64::from(tail.more));
     record::put_int(&mut keys.bytes, 4, tail.count);
     keys

@@ -39,6 +39,7 @@ impl Pin {
         if pin.is_some_and(|pin| !pin.is_void()) {
             view.note_damage(&fault);
         }
+
         if pin.is_some_and(Pin::is_void) {
             ApiError::Compacted.into()
         } else {

@@ -97,6 +97,7 @@ pub(super) fn append_for_hash<'a>(
     let at = parse_key(key)?;
     let (encoded, key, is_tombstone) =
         outline(value).ok_or_else(|| damaged(at, "the record does not decode"))?;
+
     out.extend_from_slice(&at.main.to_be_bytes());
     out.push(b'_');
     out.extend_from_slice(&u64::from(at.sub).to_be_bytes());
@@ -116,6 +117,7 @@ fn outline(mut record: &[u8]) -> Option<(&[u8], &[u8], bool)> {
     record = record.get(CHECKSUM_BYTES..)?;
     let origin = record.try_get_u16_le().ok()?;
     let encoded = record.get(usize::from(origin)..)?;
+
     let mut rest = encoded.strip_prefix(&[KEY])?;
     let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
     let (key, mut rest) = rest.split_at_checked(length)?;
@@ -267,6 +269,7 @@ impl Encoder {
         ));
         record.extend_from_slice(&self.origin);
         let (key_at, value_at) = put_kv(&mut record, key, version, value, lease);
+
         let record = Bytes::from(record);
         let kv = KeyValue {
             key: record.slice(key_at..key_at + key.len()),
@@ -295,9 +298,11 @@ impl Encoder {
             let ahead = bytes.saturating_mul(at.sub as usize);
             self.tombstones = BytesMut::with_capacity(bytes + ahead.min(TOMBSTONE_BUFFER_BYTES));
         }
+
         self.tombstones.extend_from_slice(&checksum(key, [0; 4]));
         self.tombstones.extend_from_slice(&self.origin);
         put_bytes(&mut self.tombstones, 1, key);
+
         let record = self.tombstones.split().freeze();
         let kv = KeyValue {
             key: record.slice(record.len() - key.len()..),
@@ -337,6 +342,7 @@ pub(super) fn kv_len(key: &[u8], version: Version, value: &[u8], lease: i64) -> 
         0 => 0,
         value => 1 + encoded_len_varint(value as u64),
     };
+
     let ints = int(version.created) + int(version.modified.main) + int(version.version);
     bytes(key) + ints + bytes(value) + int(lease)
 }
@@ -396,12 +402,15 @@ impl Pages {
             Err(fault) if fault.is_damage() => fault,
             page => return page,
         };
+
         // The damaged record is somewhere in the page. Take one record, and let the pages grow again.
         let next = view.unverified_record(&from)?;
         let (key, record) = next
             .filter(|(_, record)| metadata(record.clone()).is_some())
             .ok_or(fault)?;
-        (self.next, self.limit) = (Some([&key[..], &[0]].concat()), 1);
+
+        self.next = Some([&key[..], &[0]].concat());
+        self.limit = 1;
         Ok(Some(vec![Record::parse(&key, record)?]))
     }
 
@@ -410,11 +419,13 @@ impl Pages {
         let Some(from) = self.next.take() else {
             return Ok(None);
         };
+
         let budget = Budget {
             pairs: self.limit,
             bytes: PAGE_BYTES,
         };
         let pairs = view.scan_page(Table::Revisions, &from, Some(&self.to), budget)?;
+
         self.next = budget.next_after(&pairs);
         self.limit = (self.limit * 2).min(PAGE_RECORDS);
         Ok(Some(pairs))

@@ -123,9 +123,11 @@ impl Rows {
             let enough = if all_shown { longest } else { usize::MAX };
             self.load(enough, admit, true, view)?;
         }
+
         self.rows.sort_by(|left, right| sort.compare(left, right));
         self.rows.truncate(limit);
         self.load(longest, admit, !keys_only, view)?;
+
         let shown = |row: &Row| row.key.len() + usize::from(!keys_only) * row.value.len();
         let bytes = self.rows.iter().map(|row| shown(row) + ROW_BYTES).sum();
         let mut page = Page::default();
@@ -155,6 +157,7 @@ impl Rows {
             .map(|(at, row)| (row.version.modified, at))
             .collect();
         missing.sort_unstable();
+
         let held = self.rows.iter().map(|row| row.key.len() + row.value.len());
         let mut held: usize = held.sum();
         let cached = held;
@@ -162,14 +165,17 @@ impl Rows {
             if held > enough || !admit(held - cached) {
                 break;
             }
+
             let kv = record::load_kv(view, revision)?;
             let row = &mut self.rows[at];
-            (row.lease, row.missing) = (kv.lease, false);
+            row.lease = kv.lease;
+            row.missing = false;
             if values {
                 held += kv.value.len();
                 row.value = kv.value;
             }
         }
+
         // Report the last value to `admit` too. The result is ignored here, because the caller records a rejection.
         admit(held - cached);
         Ok(())

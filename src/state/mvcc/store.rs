@@ -113,13 +113,18 @@ impl Store {
         visit: &mut dyn FnMut(&KeyValue),
     ) -> tables::Result<Store> {
         let mut compactor = Compactor::restore(view)?;
-        let (mut index, mut records, mut upto) = (Index::default(), 0, 0);
+        let mut index = Index::default();
+        let mut records = 0;
+        let mut upto = 0;
         if let Some(mut loaded) = loaded {
             loaded.take_leases(|_, _| {});
-            (index, records, upto) = (loaded.index, loaded.records, loaded.revision);
+            index = loaded.index;
+            records = loaded.records;
+            upto = loaded.revision;
             compactor.checkpoint = Some(upto);
         }
         index.begin_at(compactor.compacted);
+
         let mut store = Store {
             // Compaction never deletes the record of the newest revision: it keeps a tombstone at the compacted
             // revision.
@@ -135,29 +140,33 @@ impl Store {
             copied: 0,
             record_keys: BytesMut::new(),
         };
+
         let mut pages = Pages::new(if upto > 0 { upto + 1 } else { 0 }, i64::MAX);
         let mut last = Revision::default();
         while let Some(page) = pages.read_metadata(view)? {
             for record in page {
-                if std::mem::replace(&mut last, record.at) >= record.at
-                    || !record.version().fits_index()
-                {
+                let is_in_order = last < record.at;
+                if !is_in_order || !record.version().fits_index() {
                     return Err(record::damaged(
                         record.at,
                         "the record has an impossible revision or version",
                     ));
                 }
+                last = record.at;
+
                 visit(&record.kv);
                 store.index.restore(&record.kv.key, record.version());
                 if record.kv.lease != 0 {
                     let key = &record.kv.key;
                     store.index.set_handle(key, record.at, Handle::NONE);
                 }
+
                 store.records += 1;
                 store.since_checkpoint += 1;
                 store.revision = store.revision.max(record.at.main);
             }
         }
+
         store.restored = store.revision;
         store.forget_reclaimed();
         Ok(store)
@@ -166,7 +175,8 @@ impl Store {
     /// Removes the versions of finished compactions, which a checkpoint can still have. Their records are already deleted.
     fn forget_reclaimed(&mut self) {
         let finished = self.compaction_finished();
-        let (mut freed, mut done) = (Vec::new(), finished <= 0);
+        let mut freed = Vec::new();
+        let mut done = finished <= 0;
         while !done {
             done = self.index.compact(finished, usize::MAX, &mut freed);
             self.records -= freed.len() as u64;
@@ -223,6 +233,7 @@ impl Store {
         values: Option<&Values>,
     ) -> Result<PutResponse, ApiError> {
         self.may_put(request, leases)?;
+
         let mut change = self.begin(origin);
         let response = self.apply_put(batch, &mut change, request, values);
         self.commit(change);
@@ -256,12 +267,14 @@ impl Store {
         let mut change = self.begin(source);
         let bytes = keys.iter().map(|key| deletion_bytes(key.as_ref().len()));
         self.reserve(batch, keys.len(), bytes.sum());
+
         for key in keys {
             let key = key.as_ref();
             if let Some(before) = self.index.delete(key, change.next) {
                 self.log_deletion(batch, &mut change, key, before);
             }
         }
+
         let deleted = change.next.sub as usize;
         self.commit(change);
         deleted
@@ -318,6 +331,7 @@ impl Store {
         if request.lease != 0 && !leases(request.lease) {
             return Err(ApiError::LeaseNotFound);
         }
+
         let reuses = request.ignore_value || request.ignore_lease;
         if reuses && self.index.get(&request.key).is_none() {
             return Err(ApiError::KeyNotFound);
@@ -336,11 +350,13 @@ impl Store {
             let range = RangeRequest::one(request.key.clone());
             self.read_later(change, &range);
         }
+
         let previous = (request.ignore_value || request.ignore_lease).then(|| {
             let (version, _) = self.index.get(&request.key).expect("checked before");
             self.value(values, &request.key, version.modified)
         });
-        let (mut value, mut lease) = (request.value.as_slice(), request.lease);
+        let mut value = request.value.as_slice();
+        let mut lease = request.lease;
         if let Some(previous) = &previous {
             if request.ignore_value {
                 value = &previous.value;
@@ -349,13 +365,16 @@ impl Store {
                 lease = previous.lease;
             }
         }
+
         metrics::PUTS.inc();
         metrics::PUT_SIZE.add((request.key.len() + value.len()) as i64);
+
         let at = change.next();
         let handle = self.cache.push(lease, value);
         let (version, before) = self.index.put(&request.key, at, handle);
         let (bytes, kv) = change.encoder.put(&request.key, version, value, lease);
         self.log(batch, at, bytes, Event::put(kv).after(before));
+
         PutResponse {
             header: header(at.main),
             // An empty `prev_kv` is a placeholder: `Fill` replaces it with the key's previous value, which is read
@@ -380,10 +399,12 @@ impl Store {
             };
             self.read_later(change, &deleted);
         }
+
         if !request.range_end.is_empty() {
             let keys = self.index.count(&range, i64::MAX);
             self.reserve(batch, keys as usize, self.index.deletion_bytes(&range));
         }
+
         // Move the index out, so that the callback can borrow the rest of the store.
         let mut index = std::mem::take(&mut self.index);
         let first = change.next;
@@ -391,6 +412,7 @@ impl Store {
             self.log_deletion(batch, change, key, before);
         });
         self.index = index;
+
         DeleteRangeResponse {
             header: header(change.next.current()),
             deleted: i64::from(deleted),
@@ -435,12 +457,14 @@ impl Store {
                 .is_none_or(|last| last.revision() <= at.main),
             "events are in revision order"
         );
+
         let key = record::key(at);
         if self.record_keys.capacity() < key.len() {
             self.record_keys = BytesMut::with_capacity(RECORD_KEYS_BYTES);
         }
         self.record_keys.extend_from_slice(&key);
         let key = self.record_keys.split().freeze();
+
         self.records += 1;
         self.since_checkpoint += 1;
         self.compactor.written += 1;
@@ -462,8 +486,10 @@ impl Store {
 
     /// Finds the previous version of an event's key. The caller must hold a pin, or check for a compaction.
     pub fn find_previous(&self, event: &Event) -> Option<Lookup> {
-        let (key, before) = (&event.kv.key, event.revision() - 1);
+        let key = &event.kv.key;
+        let before = event.revision() - 1;
         let (version, _) = self.index.get_at(key, before)?;
+
         let handle = if before >= self.restored {
             event.before
         } else {
@@ -525,6 +551,7 @@ impl Store {
         if from < self.compactor.compacted {
             return Err(ApiError::Compacted);
         }
+
         Ok(Past {
             from,
             to: to.min(self.revision),
@@ -587,6 +614,7 @@ impl Past {
                 events => break events,
             }
         };
+
         if self.pin.is_void() {
             Ok(None)
         } else {
@@ -598,13 +626,15 @@ impl Past {
 
     /// Returns the smallest range with all keys of the first revision. `None` if a snapshot has replaced the store.
     pub fn first_keys(&self, view: &dyn View) -> tables::Result<Option<KeyRange>> {
-        let (mut pages, mut keys) = (Pages::new(self.from, self.from), None::<(Bytes, Bytes)>);
+        let mut pages = Pages::new(self.from, self.from);
+        let mut keys: Option<(Bytes, Bytes)> = None;
         while let Some(page) = pages.read(view)? {
             for key in page.into_iter().map(|record| record.kv.key) {
                 let (first, last) = keys.unwrap_or_else(|| (key.clone(), key.clone()));
                 keys = Some((first.min(key.clone()), last.max(key)));
             }
         }
+
         let keys = keys.filter(|_| !self.pin.is_void());
         Ok(keys.map(|(first, last)| KeyRange::new(&first, &[&last[..], b"\0"].concat())))
     }
@@ -617,7 +647,11 @@ impl Past {
     ) -> tables::Result<(Vec<Arc<Event>>, i64)> {
         let &Past { from, to, .. } = self;
         let mut pages = Pages::new(from, to);
-        let (mut events, mut last, mut revisions, mut bytes) = (Vec::new(), 0, 0, 0);
+        let mut events = Vec::new();
+        let mut last = 0;
+        let mut revisions = 0;
+        let mut bytes = 0;
+
         // A watch must have no gap, whatever has happened to the tables.
         let check_gap = |last: i64, next: i64| match self.complete_from.max(last + 1) {
             missing if missing < next => Err(Fault::damaged(
@@ -626,6 +660,7 @@ impl Past {
             )),
             _ => Ok(()),
         };
+
         while let Some(page) = pages.read(view)? {
             for record in page {
                 if record.at.main != last {
@@ -636,6 +671,7 @@ impl Past {
                     last = record.at.main;
                     revisions += 1;
                 }
+
                 bytes += record.size();
                 // Each event is also encoded.
                 if 2 * bytes + events.len() * EVENT_BYTES > self.memory {
@@ -645,6 +681,7 @@ impl Past {
                 events.push(Arc::new(record.into_event()));
             }
         }
+
         check_gap(last, to.saturating_add(1))?;
         Ok((events, to.saturating_add(1).max(from)))
     }

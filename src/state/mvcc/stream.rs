@@ -48,6 +48,7 @@ impl Chunks {
         let count = store.index.count(&range, revision) as i64;
         let shown = if request.count_only { 0 } else { count };
         let exceeds_limit = (1..shown).contains(&request.limit);
+
         Ok(Chunks {
             request: RangeRequest {
                 revision,
@@ -109,6 +110,7 @@ impl Chunks {
         let sent = keys.len();
         self.remaining -= sent;
         self.done = self.remaining == 0;
+
         let tail = if self.done {
             Tail {
                 header: Some(header),
@@ -120,6 +122,7 @@ impl Chunks {
             Tail::default()
         };
         let chunk = page::into_chunk(page::finish(keys.into_encoded(), tail));
+
         // Double or halve the number of keys, to bring the size of the next chunk closer to `max_request_bytes`.
         self.request.limit = match chunk.message().len() {
             bytes if bytes < self.max_request_bytes / 2 => 2 * sent,

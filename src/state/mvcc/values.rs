@@ -75,6 +75,7 @@ impl Values {
             }
         }
         stand_ins.sort_unstable();
+
         Values {
             revision: store.revision(),
             pin: store.pin(store.revision()),
@@ -108,10 +109,12 @@ impl Values {
         if self.pin.is_void() {
             return;
         }
+
         let (range, is_kept) = match part {
             Stored::Compared(compare) => (KeyRange::new(&compare.key, &compare.range_end), false),
             Stored::Reused(put) => (KeyRange::new(&put.key, &[]), put.ignore_value),
         };
+
         let revision = self.revision;
         let mut visit = |_: &[u8], version: Version, handle| {
             let at = version.modified;
@@ -130,6 +133,7 @@ impl Values {
         if self.is_preload {
             return;
         }
+
         let after = self.stand_ins.partition_point(|other| other[..] <= *value);
         self.known.insert(at, (lease, after - 1));
         if is_kept {
@@ -190,6 +194,7 @@ impl Store {
                 ..KeyValue::default()
             };
         }
+
         // Events are in revision order, and `sub` is the index of an event in its revision. The index can be lower
         // if the revision was copied from a cluster that had compacted a part of it.
         let first = self
@@ -199,6 +204,7 @@ impl Store {
         if at.main > self.compacted() {
             return self.events[first + at.sub as usize].kv.clone();
         }
+
         let end = self.events.len().min(first + at.sub as usize + 1);
         let mut candidates = self.events[first..end].iter().rev();
         let event = candidates.find(|event| event.revision() == at.main && event.kv.key == key);

@@ -46,6 +46,7 @@ impl Change {
         if node_path.is_ancestor_of(&self.node_path) {
             return recursive && !node_path.hides(&self.node_path);
         }
+
         // Removing a directory also removes everything in it.
         let removed = self.event.node.as_ref();
         removed.is_some_and(|node| node.dir)
@@ -73,8 +74,10 @@ impl History {
             self.changes.back().map_or(0, Change::index) < change.index(),
             "events are appended in index order"
         );
+
         self.bytes += change.event.encoded_len();
         self.changes.push_back(change);
+
         let mut gone = Vec::new();
         while self.changes.len() > MAX_EVENTS || (self.bytes > MAX_BYTES && self.changes.len() > 1)
         {
@@ -84,6 +87,7 @@ impl History {
             self.bytes -= oldest.event.encoded_len();
             gone.push(oldest.index());
         }
+
         debug_assert!(
             !self.changes.is_empty(),
             "the newest event is never evicted"
@@ -105,10 +109,12 @@ impl History {
         recursive: bool,
     ) -> Result<impl Iterator<Item = &'a Arc<V2Event>>, Refusal> {
         let oldest = self.changes.front().map_or(0, Change::index);
-        if since < oldest && oldest > FIRST_INDEX + 1 {
+        let has_evicted = oldest > FIRST_INDEX + 1;
+        if since < oldest && has_evicted {
             let cause = format!("the requested history has been cleared [{oldest}/{since}]");
             return Err(Refusal::of_request(Code::EventIndexCleared, cause));
         }
+
         let skipped = usize::try_from(since.saturating_sub(oldest)).unwrap_or(usize::MAX);
         let changes = self.changes.iter().skip(skipped);
         let fits =

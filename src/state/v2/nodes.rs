@@ -58,6 +58,7 @@ impl Nodes {
     pub(crate) fn insert(&mut self, node_path: NodePath, node: V2Node) {
         let (_, part) = self.change(&node_path);
         part.insert(node_path, Arc::new(node));
+
         if part.len() > NODES_PER_PART
             && let Some(middle) = part.keys().nth(NODES_PER_PART / 2).cloned()
         {
@@ -69,6 +70,7 @@ impl Nodes {
     pub(crate) fn remove(&mut self, node_path: &NodePath) {
         let (first, part) = self.change(node_path);
         part.remove(node_path);
+
         // A part must not keep a deleted path as its start, because that path can be long.
         if first == *node_path && first != NodePath::new("/") {
             let parts = Arc::make_mut(&mut self.0);
@@ -124,22 +126,28 @@ impl Walk {
     }
 
     fn refill(&mut self) {
-        let (mut found, mut bytes, mut is_full) = (Vec::new(), 0, false);
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        let mut is_full = false;
+
         while !is_full && let Some(from) = self.from.take() {
             for (node_path, node) in self.nodes.from(&from) {
                 let is_root = *node_path == self.root;
                 if !is_root && !self.root.is_ancestor_of(node_path) {
                     break;
                 }
-                if !is_root && !self.hidden && node_path.is_hidden() {
+                let omits_hidden = !is_root && !self.hidden;
+                if omits_hidden && node_path.is_hidden() {
                     // Skip all hidden nodes of the directory in one step: there can be millions.
                     self.from = node_path.parent().map(|parent| parent.after_hidden());
                     break;
                 }
+
                 found.push((node_path.clone(), node.clone()));
                 bytes += node_path.as_bytes().len();
                 is_full = found.len() >= NODES_PER_BATCH || bytes >= PATH_BYTES_PER_BATCH;
-                if !is_root && node.dir && !self.recursive {
+                let skips_children = !is_root && node.dir && !self.recursive;
+                if skips_children {
                     self.from = Some(node_path.end());
                     break;
                 }
@@ -149,6 +157,7 @@ impl Walk {
                 }
             }
         }
+
         self.ready = found.into_iter();
     }
 }

@@ -19,6 +19,7 @@ pub fn event(event: &V2Event) -> String {
     let mut out = String::new();
     let action = name(event.action());
     let _ = write!(out, r#"{{"action":"{action}""#);
+
     let nodes = [("node", &event.node), ("prevNode", &event.previous)];
     for (name, node) in nodes {
         if let Some(node) = node {
@@ -51,6 +52,7 @@ pub(crate) fn name(action: V2Action) -> &'static str {
 fn begin(out: &mut String, path: &str, node: &V2Node, now_ms: i64) {
     out.push('{');
     let start = out.len();
+
     let path = shown(path);
     if !path.is_empty() {
         field(out, start, "key", json::to_string(&path, Escape::Html));
@@ -133,6 +135,7 @@ impl Listing {
                 Arc::make_mut(&mut node).value = None;
             }
         }
+
         begin(out, &node_path.to_string(), &node, self.now_ms);
         self.open.push((node_path, node, false));
     }
@@ -161,6 +164,7 @@ impl Iterator for Listing {
         } else if self.open.is_empty() {
             return None;
         }
+
         while out.len() < PIECE_BYTES {
             let Some((node_path, node)) = self.nodes.next() else {
                 self.close(&mut out, |_| true);

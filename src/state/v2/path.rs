@@ -26,6 +26,7 @@ impl NodePath {
                 part => parts.push(part),
             }
         }
+
         let bytes = parts.iter().map(|part| part.len() + 1).sum();
         let mut node_path = String::with_capacity(bytes);
         for part in parts {

@@ -86,7 +86,8 @@ impl Refusal {
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (code, message) = (self.code as u16, self.code.message());
+        let code = self.code as u16;
+        let message = self.code.message();
         write!(f, r#"{{"errorCode":{code},"message":"{message}""#)?;
         if !self.cause.is_empty() {
             let cause = json::to_string(&self.cause, Escape::Html);

@@ -51,9 +51,11 @@ impl Stats {
             ("compareAndDelete", self.of(V2Action::CompareAndDelete)),
         ];
         let rows = rows.map(|(name, count)| {
-            let (good, failed) = (count.good.load(Relaxed), count.failed.load(Relaxed));
+            let good = count.good.load(Relaxed);
+            let failed = count.failed.load(Relaxed);
             format!(r#""{name}Success":{good},"{name}Fail":{failed}"#)
         });
+
         let expired = self.of(V2Action::Expire).good.load(Relaxed);
         let rows = rows.join(",");
         format!(r#"{{{rows},"expireCount":{expired},"watchers":{watchers}}}"#)

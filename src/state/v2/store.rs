@@ -91,6 +91,7 @@ impl Default for Store {
             };
             nodes.insert(NodePath::new(path), directory);
         }
+
         Store {
             nodes,
             deletion_bytes: 0,
@@ -200,6 +201,7 @@ impl Store {
         let found = self.find(&node_path);
         self.stats.note_get(recursive, found.is_ok());
         found?;
+
         let nodes = Walk::listed(&self.nodes, &node_path, recursive);
         Ok(Listing::new(nodes, now_ms))
     }
@@ -212,6 +214,7 @@ impl Store {
         } else {
             watch_options.since
         };
+
         let past = self
             .history
             .since(since, &watch_options.node_path, watch_options.recursive);
@@ -221,6 +224,7 @@ impl Store {
             .take(limit)
             .cloned()
             .collect();
+
         let waits = watch_options.stream || past.is_empty();
         let registration = waits.then(|| self.watchers.register(watch_options, since, sink));
         Ok(Watch {
@@ -238,17 +242,20 @@ impl Store {
         now_ms: i64,
     ) -> Result<Arc<V2Event>, Refusal> {
         let action = request.action();
-        let (index, writes) = (self.index, batch.writes.len());
+        let index_before = self.index;
+        let writes_before = batch.writes.len();
         let done = self.change(batch, request, now_ms);
+
         assert_eq!(
-            self.index - index,
+            self.index - index_before,
             u64::from(done.is_ok()),
             "a write takes one index, and a rejected write takes none"
         );
         assert!(
-            done.is_ok() || batch.writes.len() == writes,
+            done.is_ok() || batch.writes.len() == writes_before,
             "a rejected write changes nothing"
         );
+
         self.stats.note(action, done.is_ok());
         done
     }
@@ -263,16 +270,19 @@ impl Store {
         if request.in_order {
             node_path = node_path.child(&format!("{:020}", self.index + 1));
         }
+
         let compares = request.action() == V2Action::CompareAndDelete;
         if !compares && [NodePath::new("/"), NodePath::new(KEYS)].contains(&node_path) {
             return Err(self.refuse(Code::RootReadOnly, "/".into()));
         }
+
         let is_directory =
             || request.dir || self.nodes.get(&node_path).is_some_and(|node| node.dir);
-        if request.protects_children && request.ttl.is_some() && !request.in_order && is_directory()
-        {
+        let sets_ttl_at_path = request.ttl.is_some() && !request.in_order;
+        if request.protects_children && sets_ttl_at_path && is_directory() {
             return Err(self.refuse(Code::Unauthorized, INSUFFICIENT.into()));
         }
+
         match request.action() {
             V2Action::Set | V2Action::Create => self.create(batch, request, node_path, now_ms),
             V2Action::Update | V2Action::CompareAndSwap => {
@@ -306,6 +316,7 @@ impl Store {
         } else if request.refresh && request.action() == V2Action::Set {
             return Err(self.refuse_at(Code::KeyNotFound, &node_path));
         }
+
         let next = self.index + 1;
         let mut node = V2Node {
             created_index: next,
@@ -316,6 +327,7 @@ impl Store {
         for parent in missing {
             self.put(batch, parent, node.clone());
         }
+
         node.expires_ms = expiration(request, now_ms);
         node.dir = request.dir;
         node.value = match &previous {
@@ -324,6 +336,7 @@ impl Store {
             _ => Some(request.value.clone()),
         };
         self.put(batch, node_path.clone(), node.clone());
+
         let event = event(request, &node_path, node, previous, now_ms);
         Ok(self.note(batch, event, &[]))
     }
@@ -338,12 +351,14 @@ impl Store {
     ) -> Result<Arc<V2Event>, Refusal> {
         let previous = self.find(&node_path)?.clone();
         let compares = request.action() == V2Action::CompareAndSwap;
-        if previous.dir && (compares || !request.value.is_empty()) {
+        let needs_file = compares || !request.value.is_empty();
+        if previous.dir && needs_file {
             return Err(self.refuse_at(Code::NotFile, &node_path));
         }
         if compares {
             self.compare(request, &previous)?;
         }
+
         let mut node = (*previous).clone();
         node.expires_ms = expiration(request, now_ms);
         if !node.dir {
@@ -353,6 +368,7 @@ impl Store {
             }
         }
         self.put(batch, node_path.clone(), node.clone());
+
         // The event always has the new modified index. A stored directory keeps its old one.
         node.modified_index = self.index + 1;
         let event = event(request, &node_path, node, Some(previous), now_ms);
@@ -380,12 +396,14 @@ impl Store {
                 return Err(self.refuse_at(Code::DirNotEmpty, &node_path));
             }
         }
+
         Ok(self.remove(batch, request.action(), node_path, previous, now_ms))
     }
 
     /// Removes up to [`EXPIRE_BATCH`] expired nodes, earliest first, and returns their number.
     pub(crate) fn expire(&mut self, batch: &mut Batch, now_ms: i64) -> usize {
-        let (mut expired, mut bytes) = (0, 0);
+        let mut expired = 0;
+        let mut bytes = 0;
         while expired < EXPIRE_BATCH && bytes < EXPIRE_BYTES && self.has_expired(now_ms) {
             let Some((deadline, node_path)) = self.deadlines.first().cloned() else {
                 break;
@@ -398,6 +416,7 @@ impl Store {
             let Some(previous) = self.nodes.get(&node_path).cloned() else {
                 break;
             };
+
             let writes = batch.writes.len();
             let event = self.remove(batch, V2Action::Expire, node_path, previous, now_ms);
             bytes += event.encoded_len() + (batch.writes.len() - writes) * OVERHEAD_BYTES as usize;
@@ -417,6 +436,7 @@ impl Store {
         now_ms: i64,
     ) -> Arc<V2Event> {
         debug_assert!(node_path != NodePath::new("/"), "the root is never removed");
+
         let mut below: Vec<NodePath> = self.all_below(&node_path).cloned().collect();
         // Free each path as soon as the batch has its copy, or a large directory would need twice its memory.
         below.retain(|node_path| {
@@ -428,6 +448,7 @@ impl Store {
             self.all_below(&node_path).next().is_none(),
             "no node remains below a removed directory"
         );
+
         let event = V2Event {
             action: action as i32,
             path: node_path.to_string(),
@@ -454,9 +475,11 @@ impl Store {
             self.index,
             "an event must have the store's current index"
         );
+
         if !change.event.quiet {
             self.watchers.notify(&change, removed);
         }
+
         let event = change.event.clone();
         for index in self.history.push(change) {
             batch.delete(Table::V2, event_key(index));
@@ -480,6 +503,7 @@ impl Store {
                 .remove(&(before.expires_ms, node_path.clone()));
             debug_assert!(was_listed, "a node with a TTL has a deadline");
         }
+
         if node.expires_ms != 0 {
             self.deadlines.insert((node.expires_ms, node_path.clone()));
         }
@@ -491,6 +515,7 @@ impl Store {
         let Some(node) = self.nodes.get(node_path) else {
             return;
         };
+
         if node.expires_ms != 0 {
             let was_listed = self.deadlines.remove(&(node.expires_ms, node_path.clone()));
             debug_assert!(was_listed, "a node with a TTL has a deadline");
@@ -503,6 +528,7 @@ impl Store {
         if let Some(node) = self.nodes.get(node_path) {
             return Ok(node);
         }
+
         let mut file = None;
         for node_path in node_path.ancestors_and_self() {
             match self.nodes.get(&node_path) {
@@ -524,6 +550,7 @@ impl Store {
             let cause = format!("a path has at most {MAX_LEVELS} levels");
             return Err(self.refuse(Code::InvalidField, cause));
         }
+
         let mut missing = Vec::new();
         for parent in node_path.ancestors_and_self().take(node_path.levels()) {
             match self.nodes.get(&parent) {
@@ -577,6 +604,7 @@ impl Iterator for Records {
             let index = Change::index_of(&event);
             return Some((event_key(index), event.encode_to_vec().into()));
         }
+
         // The built-in root directories are not stored.
         let (node_path, node) = self.nodes.find(|(_, node)| node.created_index != 0)?;
         Some((node_key(&node_path), node.encode_to_vec().into()))
@@ -588,6 +616,7 @@ fn difference(request: &V2Request, node: &V2Node) -> Option<String> {
     let value = node.value.as_deref().unwrap_or_default();
     let same_value = request.prev_value.is_empty() || request.prev_value == value;
     let same_index = request.prev_index == 0 || request.prev_index == node.modified_index;
+
     let value = || format!("[{} != {value}]", request.prev_value);
     let index = || format!("[{} != {}]", request.prev_index, node.modified_index);
     match (same_value, same_index) {

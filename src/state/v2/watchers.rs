@@ -75,6 +75,7 @@ impl Watchers {
         waiting.count += 1;
         waiting.last += 1;
         let key = (watch_options.recursive, since, waiting.last);
+
         let waiter = Waiter {
             stream: watch_options.stream,
             sink,
@@ -84,6 +85,7 @@ impl Watchers {
             .entry(watch_options.node_path.clone())
             .or_default();
         here.insert(key, waiter);
+
         Registration {
             watchers: Arc::downgrade(self),
             node_path: watch_options.node_path.clone(),
@@ -111,6 +113,7 @@ impl Watchers {
         if waiting.count == 0 {
             return;
         }
+
         for node_path in change.node_path.ancestors_and_self() {
             waiting.notify(&node_path, change);
         }
@@ -125,6 +128,7 @@ impl Waiting {
         let Some(here) = self.paths.get_mut(node_path) else {
             return;
         };
+
         let before = here.len();
         for recursive in [false, true] {
             if !change.concerns(node_path, recursive) {
@@ -132,12 +136,16 @@ impl Waiting {
             }
             let due = here.range((recursive, 0, 0)..=(recursive, change.index(), u64::MAX));
             // Drop a watcher whose queue is full, or that wanted only one event. This ends its response.
-            let ended = due.filter(|(_, waiter)| !((waiter.sink)(&change.event) && waiter.stream));
+            let ended = due.filter(|(_, waiter)| {
+                let is_queued = (waiter.sink)(&change.event);
+                !is_queued || !waiter.stream
+            });
             let ended: Vec<Key> = ended.map(|(key, _)| *key).collect();
             for key in ended {
                 here.remove(&key);
             }
         }
+
         self.count -= before - here.len();
         if here.is_empty() {
             self.paths.remove(node_path);
@@ -157,6 +165,7 @@ impl Drop for Registration {
         if here.remove(&self.key).is_none() {
             return;
         }
+
         let empty = here.is_empty();
         waiting.count -= 1;
         if empty {

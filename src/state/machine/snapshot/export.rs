@@ -62,7 +62,8 @@ pub struct Walk {
 
 /// Takes the next key-value pairs, up to the limits for one step of the export.
 fn take_step(mut from: impl Iterator<Item = Pair>) -> Vec<Pair> {
-    let (mut pairs, mut budget) = (Vec::new(), STEP);
+    let mut pairs = Vec::new();
+    let mut budget = STEP;
     while !budget.is_spent()
         && let Some((key, value)) = from.next()
     {
@@ -74,7 +75,8 @@ fn take_step(mut from: impl Iterator<Item = Pair>) -> Vec<Pair> {
 
 impl Walk {
     pub fn new(machine: &Machine) -> Walk {
-        let (mut small, progress) = (machine.small.clone(), machine.progress());
+        let mut small = machine.small.clone();
+        let progress = machine.progress();
         let leases = machine.lessor.leases();
         let sort = move || {
             small.apply(&progress);
@@ -83,6 +85,7 @@ impl Walk {
                 leases: leases.records(),
             }
         };
+
         let end = Revision {
             main: machine.store.revision() + 1,
             sub: 0,
@@ -107,6 +110,7 @@ impl Walk {
             self.read_small += pairs.len();
             return Ok((table, pairs));
         }
+
         let leases = self.sorted.leases[self.read_leases..].iter();
         let leases = leases.map(lease::to_pair);
         let leases = take_step(leases.map(|(key, value)| (key.into(), value.into())));
@@ -114,10 +118,12 @@ impl Walk {
         if !leases.is_empty() {
             return Ok((Table::Leases, leases));
         }
+
         let tree = take_step(&mut self.tree);
         if !tree.is_empty() {
             return Ok((Table::V2, tree));
         }
+
         let pairs = view.scan_page(Table::Revisions, &self.from, Some(&self.to), STEP);
         pin.check()?;
         let pairs = pairs?;
@@ -174,6 +180,7 @@ impl Export {
         let copied = machine.small.len() * size_of::<Pair>()
             + machine.lessor.len() * size_of::<LeaseRecord>();
         let walk = Walk::new(machine);
+
         Export {
             // Pin all revisions: no record may be deleted between measuring and sending.
             pin: Some(machine.store.pin(0)),
@@ -255,6 +262,7 @@ impl Export {
             self.sent += zeros;
             return Ok((zeros > 0).then(|| vec![0; zeros as usize].into()));
         }
+
         if self.frames == 0 && self.format.is_none() {
             self.write_header(&mut out);
         }
@@ -274,6 +282,7 @@ impl Export {
                 self.pin = None;
             }
         }
+
         self.sent += out.len() as u64;
         if self.total().is_some_and(|total| self.sent > total) {
             return Err(
@@ -285,6 +294,7 @@ impl Export {
 
     fn write_header(&mut self, out: &mut BytesMut) {
         out.put_slice(MAGIC);
+
         let mut payload = BytesMut::with_capacity(1 + 4 + self.header.encoded_len());
         payload.put_u8(HEADER);
         payload.put_u32_le(FORMAT);
@@ -296,6 +306,7 @@ impl Export {
         // Reserve the space now, because a growing buffer would copy the frames again.
         let bytes = pairs.iter().map(|(key, value)| key.len() + value.len() + 8);
         out.reserve(self.open.len() + bytes.sum::<usize>());
+
         for pair in pairs {
             self.write_record(out, table, pair);
         }
@@ -309,12 +320,14 @@ impl Export {
         if self.open.is_empty() {
             self.open.put_u8(RECORDS);
         }
+
         self.open.put_u8(table as u8);
         encode_varint(key.len() as u64, &mut self.open);
         self.open.put_slice(key);
         encode_varint(value.len() as u64, &mut self.open);
         self.open.put_slice(value);
         self.records += 1;
+
         if self.open.len() > FRAME_BYTES {
             self.close_frame(out);
         }
@@ -324,6 +337,7 @@ impl Export {
         if self.open.is_empty() {
             return;
         }
+
         let mut payload = std::mem::take(&mut self.open);
         self.checksum = crc32c::crc32c_append(self.checksum, &payload[1..]);
         self.write_frame(out, &payload);
@@ -333,11 +347,13 @@ impl Export {
 
     fn write_end(&mut self, out: &mut BytesMut) {
         self.close_frame(out);
+
         let mut payload = BytesMut::with_capacity(TRAILER_BYTES);
         payload.put_u8(TRAILER);
         payload.put_u64_le(self.records);
         payload.put_u32_le(self.checksum);
         self.write_frame(out, &payload);
+
         let end = self.sent + out.len() as u64;
         out.put_bytes(0, (end.next_multiple_of(BLOCK_BYTES) - end) as usize);
     }

@@ -42,6 +42,7 @@ impl Import {
             }
             self.take(MAGIC.len());
         }
+
         let mut batch = Batch::default();
         while !self.ended {
             match self.take_frame()? {
@@ -49,12 +50,14 @@ impl Import {
                 None => break,
             }
         }
+
         if self.ended {
             if self.buffer.iter().any(|byte| *byte != 0) {
                 return Err(self.damaged("there is data after its end"));
             }
             self.take(self.buffer.len());
         }
+
         Ok(batch)
     }
 
@@ -76,6 +79,7 @@ impl Import {
         if !size.is_multiple_of(BLOCK_BYTES) {
             return Err(self.damaged("its length is not a whole number of blocks"));
         }
+
         Ok(Status {
             hash: self.checksum,
             revision: header.revision,
@@ -96,20 +100,24 @@ impl Import {
         if self.buffer.len() < FRAME_HEADER_BYTES {
             return Ok(None);
         }
+
         let mut head = &self.buffer[..FRAME_HEADER_BYTES];
-        let (length, checksum) = (head.get_u32_le() as usize, head.get_u32_le());
+        let length = head.get_u32_le() as usize;
+        let checksum = head.get_u32_le();
         if length > LONGEST_FRAME {
             return Err(self.damaged("a chunk has an invalid length"));
         }
         if self.buffer.len() < FRAME_HEADER_BYTES + length {
             return Ok(None);
         }
+
         let payload = self
             .take(FRAME_HEADER_BYTES + length)
             .slice(FRAME_HEADER_BYTES..);
         if frame_checksum(self.frames, &payload) != checksum {
             return Err(self.damaged("a chunk has a wrong checksum"));
         }
+
         self.frames += 1;
         Ok(Some(payload))
     }
@@ -132,6 +140,7 @@ impl Import {
             );
             return Err(Fault::Unsupported(text));
         }
+
         let header = SnapshotHeader::decode(payload)
             .map_err(|error| self.damaged(&format!("invalid header: {error}")))?;
         self.header = Some(header);
@@ -155,6 +164,7 @@ impl Import {
         if records != Ok(self.records) || checksum != Ok(self.checksum) {
             return Err(self.damaged("the records do not match the count and checksum at its end"));
         }
+
         self.ended = true;
         Ok(())
     }
@@ -170,6 +180,7 @@ fn read_record(from: &mut Bytes) -> Option<(Table, Bytes, Bytes)> {
         .into_iter()
         .chain([Table::Leases, Table::V2, Table::Revisions]);
     let table = all.into_iter().find(|table| *table as u8 == tag)?;
+
     let mut field = || {
         let length = usize::try_from(decode_varint(from).ok()?).ok()?;
         (length <= from.len()).then(|| from.split_to(length))

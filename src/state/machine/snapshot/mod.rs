@@ -72,7 +72,8 @@ impl Status {
     /// Checks that `store`, which was restored from the snapshot, has all its keys. Checksums cannot detect records
     /// that were never sent.
     pub fn check_keys(&self, store: &Store) -> tables::Result<()> {
-        let (found, promised) = (store.live_keys() as i64, self.total_keys);
+        let found = store.live_keys() as i64;
+        let promised = self.total_keys;
         if found == promised {
             Ok(())
         } else {

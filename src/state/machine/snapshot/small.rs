@@ -33,7 +33,9 @@ impl SmallTables {
             else {
                 continue;
             };
-            let (all, key) = (Arc::make_mut(&mut self.0), (position, write.key().clone()));
+
+            let all = Arc::make_mut(&mut self.0);
+            let key = (position, write.key().clone());
             match write {
                 Write::Put { value, .. } => all.insert(key, value.clone()),
                 Write::Delete { .. } => all.remove(&key),

@@ -40,6 +40,7 @@ impl<T: Copy> Blocks<T> {
         if room == 0 {
             self.blocks.push_back(Vec::new());
         }
+
         let last = self.blocks.back_mut().expect("a block with room");
         if last.len() == last.capacity() {
             // Grow by half, up to the block size. Doubling would waste memory, because most sequences stay very short.
@@ -76,6 +77,7 @@ impl<T: Copy> Blocks<T> {
         let Some(block) = reached.checked_sub(1) else {
             return 0;
         };
+
         let inside = self.blocks[block].partition_point(&before);
         match block {
             0 => inside,
@@ -96,6 +98,7 @@ impl<T: Copy> Blocks<T> {
             rest -= block.len();
             self.blocks.pop_front();
         }
+
         if let Some(block) = self.blocks.front_mut()
             && rest > 0
         {

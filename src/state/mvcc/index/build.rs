@@ -40,6 +40,7 @@ impl<const N: usize> Builder<N> {
         if !version.fits_index() {
             return false;
         }
+
         match key.cmp(self.keys.last().unwrap_or(&self.before)) {
             Ordering::Equal => match self.entries.last_mut() {
                 Some(entry) if entry.newest().modified < version.modified => {
@@ -58,6 +59,7 @@ impl<const N: usize> Builder<N> {
             }
             Ordering::Less => return false,
         }
+
         self.newest = self.newest.max(version.modified.main);
         true
     }
@@ -72,6 +74,7 @@ impl<const N: usize> Builder<N> {
         if self.keys.len() > 0 {
             self.close_leaf();
         }
+
         let now = self.newest.max(compacted);
         let root = Node::over(self.row, now, compacted);
         Index {
@@ -90,9 +93,11 @@ impl<const N: usize> Builder<N> {
         } else {
             bytes::separator(&self.before, self.keys.get(0))
         };
+
         self.before.clear();
         self.before
             .extend_from_slice(self.keys.last().unwrap_or_default());
+
         let leaf = Leaf::of(&mut self.keys, entries);
         self.keys.clear();
         self.row.push((separator, Node::Leaf(Box::new(leaf))));

@@ -94,6 +94,7 @@ impl Entry {
             version.modified,
             old.modified()
         );
+
         self.value = value;
         match &mut self.history {
             Some(history) => history.push(old),
@@ -138,6 +139,7 @@ impl Entry {
         if self.newest.main() <= revision {
             return Some(&self.newest);
         }
+
         let history = self.history.as_ref()?;
         let last = history.known(revision).checked_sub(1)?;
         Some(history.get(last))
@@ -198,6 +200,7 @@ impl Entry {
                 end = last;
                 continue;
             }
+
             let created = stamp.created();
             let mut first = super::bytes::bisect(0..last, |i| self.get(i).main() < created);
             // Skip versions of an earlier generation that ended in the same revision in which this generation was
@@ -237,6 +240,7 @@ impl Entry {
             Some(history) if count < history.len() => history.drop_front(count),
             history => *history = None,
         }
+
         let gone = self.history.is_none() && ends_before(&self.newest, revision) && *limit > 0;
         if gone {
             *limit -= 1;
@@ -255,6 +259,7 @@ impl Entry {
         if self.newest.main() < revision {
             return history.len();
         }
+
         let older = history.known(revision - 1);
         let changed = self.newest.main() == revision || history.known(revision) > older;
         match older.checked_sub(1) {

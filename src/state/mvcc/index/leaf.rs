@@ -188,6 +188,7 @@ impl<const N: usize> Leaf<N> {
         if len == LONG {
             return &self.long[usize::from(at)];
         }
+
         buffer.clear();
         buffer.extend_from_slice(self.prefix());
         buffer.extend_from_slice(self.suffix(index));
@@ -220,10 +221,12 @@ impl<const N: usize> Leaf<N> {
             Err(Ordering::Greater) => return Err(self.len()),
             Err(_) => return Err(0),
         };
+
         let head = u32::from_be_bytes(bytes::head(suffix));
         let heads = &self.heads[..self.len()];
         let low = heads.partition_point(|other| *other < head);
         let ties = heads[low..].partition_point(|other| *other == head);
+
         let index = bytes::bisect(low..low + ties, |index| self.suffix(index) < suffix);
         if index < low + ties && self.suffix(index) == suffix {
             Ok(index)
@@ -273,10 +276,12 @@ impl<const N: usize> Leaf<N> {
             0
         };
         self.appends = run;
+
         if self.len() < N {
             self.insert_with_room(index, key, entry);
             return None;
         }
+
         let cut = if run == APPEND_RUN { N } else { N / 2 };
         let mut right = self.split_off(cut);
         right.appends = run;
@@ -285,7 +290,9 @@ impl<const N: usize> Leaf<N> {
         } else {
             right.insert_with_room(index - cut, key, entry);
         }
-        let (mut low, mut high) = (Vec::new(), Vec::new());
+
+        let mut low = Vec::new();
+        let mut high = Vec::new();
         let last = self.key(self.len() - 1, &mut low);
         let separator = bytes::separator(last, right.key(0, &mut high));
         Some((separator, right))
@@ -295,6 +302,7 @@ impl<const N: usize> Leaf<N> {
         let below = (1u64 << index) - 1;
         let bit = u64::from(entry.is_live()) << index;
         self.live = self.live & below | (self.live & !below) << 1 | bit;
+
         if self.entries.len() == self.entries.capacity() {
             self.entries.reserve_exact(8.min(N - self.len()));
         }
@@ -328,11 +336,13 @@ impl<const N: usize> Leaf<N> {
             self.store_long(index, key.into());
             return;
         }
+
         let suffix = &key[usize::from(self.prefix_len)..];
         self.heads[index] = u32::from_be_bytes(bytes::head(suffix));
         let at = u16::try_from(self.heap.len()).expect("64 keys of 512 bytes fit in 64 KiB");
         let len = suffix.len() as u16;
         self.suffixes[index] = SuffixLocation { at, len };
+
         if self.heap.capacity() - self.heap.len() < suffix.len() {
             self.heap.reserve_exact(suffix.len() * 8.min(N - index));
         }
@@ -355,10 +365,13 @@ impl<const N: usize> Leaf<N> {
         let Some(last) = self.len().checked_sub(1) else {
             return;
         };
-        let (lowest, highest) = (keys.get(first), keys.get(first + last));
+
+        let lowest = keys.get(first);
+        let highest = keys.get(first + last);
         let shared = bytes::shared(&lowest[..lowest.len().min(PREFIX)], highest);
         self.prefix[..shared].copy_from_slice(&lowest[..shared]);
         self.prefix_len = shared as u8;
+
         let inline = (0..=last).map(|index| keys.get(first + index).len());
         let inline = inline.filter(|len| *len <= INLINE_KEY);
         let size = inline.map(|len| len - shared).sum();
@@ -376,10 +389,12 @@ impl<const N: usize> Leaf<N> {
         if cut == self.len() {
             return right;
         }
+
         let mut keys = self.take_keys();
         right.entries = self.entries.split_off(cut);
         right.live = self.live >> cut;
         right.lay_out(&mut keys, cut);
+
         self.live &= (1 << cut) - 1;
         // Shrinking to half of the size would not free any memory: the allocator keeps the block.
         self.entries = self.entries.drain(..).collect();
@@ -390,11 +405,13 @@ impl<const N: usize> Leaf<N> {
     /// Merges the right sibling into this leaf. All keys must fit.
     pub(super) fn absorb(&mut self, mut right: Leaf<N>) {
         assert!(self.len() + right.len() <= N, "two leaves that do not fit");
+
         let mut keys = self.take_keys();
         right.move_keys(0..right.len(), &mut keys);
         if right.len() > 0 {
             self.live |= right.live << self.len();
         }
+
         self.entries.reserve_exact(right.len());
         self.entries.append(&mut right.entries);
         self.appends = 0;
@@ -411,16 +428,20 @@ impl<const N: usize> Leaf<N> {
         if dropped == 0 {
             return 0;
         }
+
         let stays = |index: &usize| dropped & 1 << index == 0;
         let removed = (0..self.len()).filter(|index| !stays(index));
         let freed = removed
             .map(|index| key_bytes(self.prefix().len() + self.suffix(index).len()))
             .sum();
-        let (mut keys, mut live) = (Keys::for_keys_of(self), 0u64);
+
+        let mut keys = Keys::for_keys_of(self);
+        let mut live = 0u64;
         for (to, index) in (0..self.len()).filter(stays).enumerate() {
             live |= (self.live >> index & 1) << to;
         }
         self.move_keys((0..self.len()).filter(stays), &mut keys);
+
         let mut index = 0..self.len();
         self.entries
             .retain(|_| index.next().is_some_and(|index| stays(&index)));
@@ -452,6 +473,7 @@ impl<const N: usize> Leaf<N> {
             keys.iter()
                 .all(|key| high.is_none_or(|high| &key[..] < high))
         );
+
         for (index, key) in keys.iter().enumerate() {
             assert_eq!(self.search(key), Ok(index));
             assert!(key.starts_with(self.prefix()));
@@ -461,6 +483,7 @@ impl<const N: usize> Leaf<N> {
                 "live bit of {key:?}"
             );
         }
+
         assert_eq!(self.live, self.live & ((1u128 << self.len()) - 1) as u64);
         let stored: usize = (0..self.len())
             .map(|i| self.suffixes[i])

@@ -49,6 +49,7 @@ impl Log {
         sum_neighbours(&mut turns);
         turns.sort_unstable_by_key(|(revision, _)| *revision);
         sum_neighbours(&mut turns);
+
         let mut log = Log { from, ..Log::new() };
         let mut live = 0i32;
         for (revision, change) in turns.into_iter().filter(|(_, change)| *change != 0) {
@@ -66,26 +67,34 @@ impl Log {
             let now = a.changed().max(b.changed());
             return Log::starting(now, a.last() + b.last());
         }
+
         let from = a.from.max(b.from);
-        let beyond = |log: &Log| {
+        let steps_after_from = |log: &Log| {
             let steps: Vec<(i64, u32)> = log.iter().filter(|(at, _)| *at > from).collect();
-            steps
+            steps.into_iter().peekable()
         };
-        let (of_a, of_b) = (beyond(a), beyond(b));
-        let (mut a, mut b) = (a.known(from), b.known(from));
+        let mut steps_a = steps_after_from(a);
+        let mut steps_b = steps_after_from(b);
+
+        let mut live_a = a.known(from);
+        let mut live_b = b.known(from);
         let mut log = Log { from, ..Log::new() };
-        if a + b > 0 {
-            log.push(from, a + b);
+        if live_a + live_b > 0 {
+            log.push(from, live_a + live_b);
         }
-        let (mut of_a, mut of_b) = (of_a.into_iter().peekable(), of_b.into_iter().peekable());
+
         loop {
-            let next = of_a.peek().into_iter().chain(of_b.peek());
+            let next = steps_a.peek().into_iter().chain(steps_b.peek());
             let Some(revision) = next.map(|(at, _)| *at).min() else {
                 return log;
             };
-            a = of_a.next_if(|(at, _)| *at == revision).map_or(a, |s| s.1);
-            b = of_b.next_if(|(at, _)| *at == revision).map_or(b, |s| s.1);
-            log.push(revision, a + b);
+            if let Some((_, live)) = steps_a.next_if(|(at, _)| *at == revision) {
+                live_a = live;
+            }
+            if let Some((_, live)) = steps_b.next_if(|(at, _)| *at == revision) {
+                live_b = live;
+            }
+            log.push(revision, live_a + live_b);
         }
     }
 
@@ -94,12 +103,14 @@ impl Log {
         if self.steps.is_empty() {
             self.base = revision;
         }
+
         // The revision is too far from the base for a 32-bit offset, so restart this log of key counts. Counts at older
         // revisions are then summed from the node's children.
         let Ok(offset) = u32::try_from(revision - self.base) else {
             *self = Log::starting(revision, live);
             return;
         };
+
         match self.steps.last_mut() {
             Some(last) if last.offset == offset => last.live = live,
             last => {

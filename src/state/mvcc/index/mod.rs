@@ -149,6 +149,7 @@ impl<const N: usize> Index<N> {
         if range.is_empty() {
             return 0;
         }
+
         let deleted = self
             .root
             .delete(span(range), &mut at, &mut Vec::new(), visit);
@@ -178,6 +179,7 @@ impl<const N: usize> Index<N> {
             change,
             compacted: self.compacted,
         })?;
+
         assert!(
             self.live > 0 || outcome.delta >= 0,
             "only a counted key can be deleted"
@@ -190,6 +192,7 @@ impl<const N: usize> Index<N> {
         if let Some(split) = outcome.split {
             self.root.grow_root(split);
         }
+
         Some((outcome.made, outcome.before))
     }
 
@@ -252,6 +255,7 @@ impl<const N: usize> Index<N> {
             versions: leaves.saturating_mul(blocks::BLOCK),
             freed_key_bytes: 0,
         };
+
         if self.root.garbage() <= revision {
             self.root.compact(revision, &mut allowed, freed);
             self.root.shrink_root();
@@ -293,6 +297,7 @@ impl<const N: usize> Index<N> {
         if deletion_bytes(self.longest_key) == deletion_bytes(0) {
             return self.count(range, i64::MAX) as usize * deletion_bytes(0);
         }
+
         let mut bytes = 0;
         self.walk(range, i64::MAX, &mut |key, _, _| {
             bytes += deletion_bytes(key.len());

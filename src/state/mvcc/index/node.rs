@@ -146,7 +146,9 @@ impl<const N: usize> Node<N> {
         buffer: &mut Vec<u8>,
         visit: &mut Deleted<'_>,
     ) -> u32 {
-        let (now, first_sub) = (next.main, next.sub);
+        let now = next.main;
+        let first_sub = next.sub;
+
         match self {
             Node::Leaf(leaf) => {
                 let (low, high) = leaf_range(leaf, span);
@@ -155,6 +157,7 @@ impl<const N: usize> Node<N> {
                     if !entry.is_live() {
                         continue;
                     }
+
                     let before = entry.at(now - 1).map_or(Handle::NONE, |(_, value)| value);
                     let tombstone = Version {
                         modified: *next,
@@ -176,6 +179,7 @@ impl<const N: usize> Node<N> {
                     if deleted == 0 {
                         continue;
                     }
+
                     inner.live[index] -= deleted;
                     inner.newest[index] = now;
                     inner.garbage[index] = inner.garbage[index].min(now);
@@ -185,6 +189,7 @@ impl<const N: usize> Node<N> {
                 }
             }
         }
+
         next.sub - first_sub
     }
 
@@ -333,6 +338,7 @@ impl<const N: usize> Node<N> {
                 row.push((separator, Node::Inner(Box::new(inner))));
             }
         }
+
         row.pop().map_or_else(Node::new, |(_, root)| root)
     }
 
@@ -391,6 +397,7 @@ fn write_leaf<const N: usize>(leaf: &mut Leaf<N>, write: &Write<'_>) -> Option<O
     let entry = found.ok().map(|index| &leaf.entries()[index]);
     let prior = entry.map(Entry::newest);
     let made = change.after(prior)?;
+
     let before = entry.and_then(|entry| entry.at(made.modified.main - 1));
     let was_live = prior.is_some_and(|prior| !prior.is_tombstone());
     let mut outcome = Outcome {
@@ -401,6 +408,7 @@ fn write_leaf<const N: usize>(leaf: &mut Leaf<N>, write: &Write<'_>) -> Option<O
         garbage: made.modified.main,
         split: None,
     };
+
     match found {
         Ok(index) => leaf.update(index, |entry| entry.push(made, change.value())),
         Err(index) => {
@@ -413,6 +421,7 @@ fn write_leaf<const N: usize>(leaf: &mut Leaf<N>, write: &Write<'_>) -> Option<O
             });
         }
     }
+
     Some(outcome)
 }
 
@@ -495,6 +504,7 @@ impl<const N: usize> Inner<N> {
     fn write(&mut self, write: &Write<'_>) -> Option<Outcome<N>> {
         let index = self.separators.child(write.key);
         let mut outcome = self.children[index].write(write)?;
+
         // A replayed change from before the last compaction is counted at the compaction revision, because earlier
         // revisions are never read. All such changes then share one entry in the log of key counts.
         let now = outcome.made.modified.main.max(write.compacted);
@@ -507,6 +517,7 @@ impl<const N: usize> Inner<N> {
                 outcome.garbage = outcome.garbage.min(log.droppable());
             }
         }
+
         if let Some(split) = outcome.split.take() {
             self.summarise(index);
             outcome.split = self.adopt(index + 1, split, now, write.compacted);
@@ -515,6 +526,7 @@ impl<const N: usize> Inner<N> {
             let garbage = self.garbage().min(split.right.garbage());
             outcome.garbage = outcome.garbage.min(garbage);
         }
+
         Some(outcome)
     }
 
@@ -539,6 +551,7 @@ impl<const N: usize> Inner<N> {
             self.insert_child(index, &split.separator, split.right);
             return None;
         }
+
         let (separator, mut right) = if index == N && split.right.len() == 1 {
             // Keys arrive in sorted order, so keep this node full instead of halving it.
             (split.separator, Inner::new(split.right))
@@ -552,6 +565,7 @@ impl<const N: usize> Inner<N> {
             }
             (separator, right)
         };
+
         self.begin_log(now, compacted, REPLAY_LIMIT);
         right.begin_log(now, compacted, REPLAY_LIMIT);
         let right = Node::Inner(Box::new(right));
@@ -574,6 +588,7 @@ impl<const N: usize> Inner<N> {
                 return;
             }
         }
+
         self.log = Some(Log::replay(turns, compacted));
     }
 
@@ -584,6 +599,7 @@ impl<const N: usize> Inner<N> {
             self.children.reserve_exact(8.min(N - len));
         }
         self.children.insert(index, child);
+
         self.live.copy_within(index..len, index + 1);
         self.newest.copy_within(index..len, index + 1);
         self.garbage.copy_within(index..len, index + 1);
@@ -595,6 +611,7 @@ impl<const N: usize> Inner<N> {
         if len > 1 {
             self.separators.remove(index.saturating_sub(1));
         }
+
         self.live.copy_within(index + 1..len, index);
         self.newest.copy_within(index + 1..len, index);
         self.garbage.copy_within(index + 1..len, index);
@@ -612,6 +629,7 @@ impl<const N: usize> Inner<N> {
             children: self.children.split_off(cut),
             log: None,
         };
+
         right.live[..len - cut].copy_from_slice(&self.live[cut..len]);
         right.newest[..len - cut].copy_from_slice(&self.newest[cut..len]);
         right.garbage[..len - cut].copy_from_slice(&self.garbage[cut..len]);
@@ -620,12 +638,14 @@ impl<const N: usize> Inner<N> {
     }
 
     fn absorb(&mut self, separator: &[u8], mut right: Inner<N>) {
-        let (len, more) = (self.children.len(), right.children.len());
+        let len = self.children.len();
+        let more = right.children.len();
         self.separators.append(separator, &right.separators);
         self.live[len..len + more].copy_from_slice(&right.live[..more]);
         self.newest[len..len + more].copy_from_slice(&right.newest[..more]);
         self.garbage[len..len + more].copy_from_slice(&right.garbage[..more]);
         self.children.append(&mut right.children);
+
         self.log = match (&self.log, &right.log) {
             (Some(left), Some(right)) => Some(Log::sum(left, right)),
             _ => unreachable!("only the root has no log, and it has no neighbour"),
@@ -637,6 +657,7 @@ impl<const N: usize> Inner<N> {
             let blocks = log.trim(revision, allowed.nodes);
             allowed.nodes -= blocks;
         }
+
         let mut index = 0;
         while index < self.children.len() && !allowed.is_spent() {
             if self.garbage[index] > revision {
@@ -656,6 +677,7 @@ impl<const N: usize> Inner<N> {
             self.remove_child(index);
             return index;
         }
+
         let fits =
             |a: usize, b: usize| self.children[a].len() + self.children[b].len() <= N * 3 / 4;
         if index > 0 && fits(index - 1, index) {
@@ -674,6 +696,7 @@ impl<const N: usize> Inner<N> {
         let newest = self.newest[index].max(self.newest[index + 1]);
         let right = self.remove_child(index + 1);
         self.children[index].absorb(&separator, right);
+
         self.summarise(index);
         self.newest[index] = newest;
     }
@@ -740,6 +763,7 @@ impl<const N: usize> Inner<N> {
             root,
             "every inner node but the root must have a log"
         );
+
         for (index, kid) in self.children.iter().enumerate() {
             assert_eq!(kid.height(), self.children[0].height());
             assert_eq!(
@@ -752,6 +776,7 @@ impl<const N: usize> Inner<N> {
                 self.garbage[index] <= kid.garbage(),
                 "`garbage` is too high"
             );
+
             let from = index.checked_sub(1).map(|i| self.separators.get(i));
             let to = (index + 1 < len).then(|| self.separators.get(index));
             let span = Span {
@@ -760,6 +785,7 @@ impl<const N: usize> Inner<N> {
             };
             kid.check(span, since, now, false);
         }
+
         if let Some(log) = &self.log {
             self.check_log(log, since, now);
         }

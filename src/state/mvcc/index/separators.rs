@@ -43,6 +43,7 @@ impl<const N: usize> Separators<N> {
             Err(Ordering::Greater) => return self.len,
             Err(_) => return 0,
         };
+
         let head = u64::from_be_bytes(bytes::head(rest));
         let heads = &self.heads[..self.len];
         let low = heads.partition_point(|other| *other < head);
@@ -65,6 +66,7 @@ impl<const N: usize> Separators<N> {
         let start = self.start(index);
         self.heap.reserve_exact(separator.len());
         self.heap.splice(start..start, separator.iter().copied());
+
         self.ends.copy_within(index..self.len, index + 1);
         self.len += 1;
         self.ends[index] = offset(start);
@@ -78,6 +80,7 @@ impl<const N: usize> Separators<N> {
         let range = self.start(index)..self.ends[index] as usize;
         let gone = offset(range.len());
         self.heap.drain(range);
+
         self.ends.copy_within(index + 1..self.len, index);
         self.len -= 1;
         for end in &mut self.ends[index..self.len] {
@@ -93,6 +96,7 @@ impl<const N: usize> Separators<N> {
         for from in index + 1..self.len {
             right.append_one(self.get(from));
         }
+
         self.len = index;
         self.heap.truncate(self.start(index));
         self.heap.shrink_to_fit();
@@ -125,6 +129,7 @@ impl<const N: usize> Separators<N> {
             // The separators are sorted, so all share the common prefix of the first and the last.
             _ => bytes::shared(self.get(0), self.get(last)),
         };
+
         for index in 0..self.len {
             let rest = &self.get(index)[self.shared..];
             self.heads[index] = u64::from_be_bytes(bytes::head(rest));

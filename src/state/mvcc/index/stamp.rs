@@ -40,6 +40,7 @@ impl Stamp {
             "version {} of one key",
             version.version
         );
+
         Stamp {
             main: main << HIGH_BITS | high,
             created: version.created,

@@ -176,6 +176,7 @@ impl RangeScan {
         let current = next.current();
         let revision = store.revision_at(request.revision, current)?;
         metrics::RANGES.inc();
+
         let limit = match usize::try_from(request.limit) {
             Ok(0) | Err(_) => usize::MAX,
             Ok(limit) => limit,
@@ -183,6 +184,7 @@ impl RangeScan {
         let bounds = Bounds::of(request);
         let sort = Sort::of(request);
         let by_value = sort.is_some_and(Sort::is_by_value);
+
         let mut scan = RangeScan {
             range: KeyRange::new(&request.key, &request.range_end),
             revision,
@@ -213,6 +215,7 @@ impl RangeScan {
             keys_only: request.keys_only,
             longest: LONGEST_BYTES,
         };
+
         if request.range_end.is_empty() {
             let most = if is_read_only {
                 MAX_UNRESERVED_BYTES.saturating_sub(copied)
@@ -226,6 +229,7 @@ impl RangeScan {
             scan.count = (revision == current).then(count);
             scan.next = (scan.max_keys() != Some(0)).then(|| scan.range.start.clone());
         }
+
         scan.hold(store);
         Ok(scan)
     }
@@ -238,6 +242,7 @@ impl RangeScan {
         let Some((version, handle)) = found.filter(|_| self.fetch > 0) else {
             return;
         };
+
         match store.cache.get(handle) {
             Some((_, value)) if value.len() > most && self.wanted == CopyValues::AsFound => {
                 self.deferred = key.len() + value.len() + KEY_OVERHEAD_BYTES;
@@ -253,10 +258,12 @@ impl RangeScan {
         let Some(from) = self.next.take() else {
             return Ok(false);
         };
+
         self.deferred = 0;
         if self.pin.take_if(|pin| pin.is_void()).is_some() {
             store.revision_at(self.pinned(), store.revision())?;
         }
+
         let count = || store.index.count(&self.range, self.revision);
         let count = *self.count.get_or_insert_with(count);
         let all = usize::try_from(count).unwrap_or(usize::MAX);
@@ -265,18 +272,23 @@ impl RangeScan {
             None => self.fetch.min(all),
             Some(_) => self.fetch,
         };
-        let (keys, bytes) = (self.keys(), self.bytes());
+
+        let keys_before = self.keys();
+        let bytes_before = self.bytes();
         let range = KeyRange {
             start: from,
             end: self.range.end.clone(),
         };
-        let (revision, before) = (self.revision, self.before);
-        let (mut visited, mut next) = (0, None);
+        let revision = self.revision;
+        let before = self.before;
+        let mut visited = 0;
+        let mut next = None;
         let mut visit = |key: &[u8], version: Version, handle| {
             if self.keys() >= most {
                 return ControlFlow::Break(());
             }
-            if visited >= STEP_KEYS || self.bytes() - bytes >= STEP_BYTES {
+            let is_step_full = visited >= STEP_KEYS || self.bytes() - bytes_before >= STEP_BYTES;
+            if is_step_full {
                 next = Some(key.to_vec());
                 return ControlFlow::Break(());
             }
@@ -286,19 +298,22 @@ impl RangeScan {
             }
             ControlFlow::Continue(())
         };
+
         match before {
             None => store.index.walk_stepwise(&range, revision, &mut visit),
             Some(before) => store.index.walk_before(&range, before, &mut visit),
         }
         debug_assert!(
-            self.keys() - keys <= STEP_KEYS,
+            self.keys() - keys_before <= STEP_KEYS,
             "a step holds the lock for a bounded time"
         );
         debug_assert!(
             self.keys() <= most,
             "a scan finds no more keys than it needs"
         );
-        if keys == 0 && next.is_some() {
+
+        // Estimate the whole result from its first keys, so that its buffers are not copied as they grow.
+        if keys_before == 0 && next.is_some() {
             let passing = match self.bounds {
                 Some(_) => all.saturating_mul(self.keys()) / visited.max(1),
                 None => all,
@@ -308,6 +323,7 @@ impl RangeScan {
                 Some(_) => self.rows.expect(passing),
             }
         }
+
         self.next = next;
         self.hold(store);
         Ok(self.next.is_some())
@@ -321,6 +337,7 @@ impl RangeScan {
         if self.bounds.as_ref().is_some_and(|b| !b.admit(&version)) {
             return;
         }
+
         let found = match self.wanted {
             CopyValues::Lease => cache.lease(handle).map(|lease| (lease, &[][..])),
             CopyValues::AsFound => cache.get(handle),
@@ -404,6 +421,7 @@ impl RangeScan {
             reserved = reserved.and_then(|()| reserve(bytes));
             reserved.is_ok()
         };
+
         assert!(self.next.is_none(), "a range was finished before its end");
         let count = self.count.expect("keys are counted in the first step");
         let more = if self.fetch == self.limit {
@@ -411,12 +429,16 @@ impl RangeScan {
         } else {
             self.keys() > self.limit
         };
+
         let page = match self.sort {
-            Some(sort) => {
-                let (limit, longest) = (self.limit, self.longest);
-                self.rows
-                    .into_page(sort, limit, longest, &mut admit, view, self.keys_only)
-            }
+            Some(sort) => self.rows.into_page(
+                sort,
+                self.limit,
+                self.longest,
+                &mut admit,
+                view,
+                self.keys_only,
+            ),
             None => {
                 self.page.truncate(self.limit);
                 let room = self.longest.saturating_sub(self.page.bytes());
@@ -431,6 +453,7 @@ impl RangeScan {
             let status = too_long(self.longest + 1);
             return Err(Error::Status(Box::new(status)));
         }
+
         assert!(
             page.len() <= self.limit,
             "a response stays within its limit"
@@ -439,6 +462,7 @@ impl RangeScan {
             page.len() as u64 <= count,
             "the count includes all returned keys"
         );
+
         Ok(Found {
             page,
             current: self.current,

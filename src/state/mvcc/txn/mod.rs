@@ -53,6 +53,7 @@ fn check_ops(request: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), A
     if depth > MAX_DEPTH {
         return Err(ApiError::TooManyOps);
     }
+
     let lists = [
         request.compare.len(),
         request.success.len(),
@@ -60,6 +61,7 @@ fn check_ops(request: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), A
     ];
     let most = lists.into_iter().max().unwrap_or(0);
     let left = max_ops.checked_sub(most).ok_or(ApiError::TooManyOps)?;
+
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(ApiError::EmptyKey);
     }
@@ -110,9 +112,11 @@ fn check_writes(ops: &[RequestOp]) -> Result<Written<'_>, ApiError> {
             written.deletes.add(range);
         }
     }
+
     for op in ops {
         if let Some(Request::RequestTxn(txn)) = &op.request {
-            let (success, failure) = (check_writes(&txn.success)?, check_writes(&txn.failure)?);
+            let success = check_writes(&txn.success)?;
+            let failure = check_writes(&txn.failure)?;
             for key in success.puts.union(&failure.puts) {
                 written.put(key)?;
             }
@@ -120,11 +124,13 @@ fn check_writes(ops: &[RequestOp]) -> Result<Written<'_>, ApiError> {
             written.deletes.join(failure.deletes);
         }
     }
+
     for op in ops {
         if let Some(Request::RequestPut(put)) = &op.request {
             written.put(&put.key)?;
         }
     }
+
     Ok(written)
 }
 
@@ -267,6 +273,7 @@ impl<'a> Decision<'a> {
     fn path(&mut self, request: &'a TxnRequest) -> Result<Path, ApiError> {
         let holds = |compare| self.store.holds(compare, self.store.revision, self.values);
         let succeeded = request.compare.iter().all(holds);
+
         let mut nested = Vec::new();
         for op in branch(request, succeeded) {
             match &op.request {
@@ -287,7 +294,8 @@ impl<'a> Decision<'a> {
         if self.deleted.contains(&request.key) {
             let is_missing = self.restored.insert(&request.key);
             // An earlier operation of this transaction has deleted the key. etcd does not check this, and crashes.
-            if is_missing && (request.ignore_value || request.ignore_lease) {
+            let needs_previous = request.ignore_value || request.ignore_lease;
+            if is_missing && needs_previous {
                 return Err(ApiError::KeyNotFound);
             }
         }
@@ -298,6 +306,7 @@ impl<'a> Decision<'a> {
         if range.is_empty() {
             return;
         }
+
         while let Some(key) = first_within(&self.restored, &range.start, &range.end) {
             self.restored.remove(key);
         }
@@ -346,14 +355,17 @@ impl Store {
             restored: BTreeSet::new(),
         };
         let path = decision.path(request)?;
-        let (revision, writes) = (self.revision, batch.writes.len());
+
+        let revision_before = self.revision;
+        let writes_before = batch.writes.len();
         let mut change = self.begin(origin);
         let mut response = self.change(batch, &mut change, request, &path, values);
         metrics::TXNS.inc_by(u64::from(response.responses.len() > 1));
         self.commit(change);
+
         assert_eq!(
-            self.revision - revision,
-            i64::from(batch.writes.len() > writes),
+            self.revision - revision_before,
+            i64::from(batch.writes.len() > writes_before),
             "a transaction takes one revision if it writes, and otherwise none"
         );
         response.header = header(self.revision());
@@ -413,8 +425,11 @@ impl Store {
         if values.pin.is_void() {
             return Ok(None);
         }
+
         let revision = values.revision;
-        let (mut ranges, mut responses, mut copied) = (Vec::new(), Vec::new(), 0);
+        let mut ranges = Vec::new();
+        let mut responses = Vec::new();
+        let mut copied = 0;
         for op in branch(request, succeeded) {
             let Some(Request::RequestRange(range)) = &op.request else {
                 return Err(ApiError::KeyNotFound.into());
@@ -428,6 +443,7 @@ impl Store {
                 response: Some(Response::ResponseRange(RangeResponse::default())),
             });
         }
+
         metrics::TXNS.inc_by(u64::from(ranges.len() > 1));
         let response = TxnResponse {
             header: header(revision),
@@ -441,6 +457,7 @@ impl Store {
     fn holds(&self, compare: &Compare, revision: i64, values: Option<&Values>) -> bool {
         let range = KeyRange::new(&compare.key, &compare.range_end);
         let is_stored = Stored::by_compare(compare).is_some();
+
         let mut holds = None;
         let mut visit = |key: &[u8], version: Version, _| {
             let kv = if is_stored {
@@ -460,6 +477,7 @@ impl Store {
             }
         };
         self.index.walk(&range, revision, &mut visit);
+
         // A missing key has no value, so it does not even satisfy "not equal".
         holds.unwrap_or_else(|| {
             compare.target != CompareTarget::Value as i32
@@ -494,6 +512,7 @@ impl Store {
             }
             None => unreachable!("it was refused before the first change"),
         };
+
         let responses = branch(request, path.succeeded).iter().map(|op| ResponseOp {
             response: Some(run(op)),
         });
@@ -502,6 +521,7 @@ impl Store {
             nested.next().is_none(),
             "every nested transaction that was checked has run"
         );
+
         TxnResponse {
             responses,
             // Nested transactions have empty headers. The outermost header is filled in at the end.
