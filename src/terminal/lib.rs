@@ -47,6 +47,7 @@ impl Terminal {
         if !stream.is_terminal() {
             return None;
         }
+
         let size = rustix::termios::tcgetwinsize(stream).ok();
         let width = size.map(|size| usize::from(size.ws_col));
         let set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
@@ -152,6 +153,7 @@ fn fit_line(line: &str, width: usize, out: &mut String) {
         let Some(at) = break_before(rest, width.saturating_sub(before)) else {
             break;
         };
+
         out.push_str(rest[..at].trim_end());
         out.push('\n');
         before = indent.unwrap_or_else(|| line.len() - line.trim_start().len());
