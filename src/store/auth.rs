@@ -26,6 +26,7 @@ impl Store {
         if known.is_some() || tokens::index(token).is_none_or(|index| index < applied) {
             return Ok(known);
         }
+
         node.query(find).await
     }
 
@@ -87,6 +88,7 @@ impl Store {
         if local.is_ok() {
             return Ok(());
         }
+
         // If this member cannot catch up with the leader, for example because there is none, return the result of the
         // check on its own data.
         Ok(self.node.query(&check).await.unwrap_or(local)?)

@@ -48,10 +48,8 @@ impl GrowthLimit {
         command: &Command,
         caller: &Caller,
     ) -> Result<(), ApiError> {
-        if BUDGET.is_full()
-            && adds_data(command)
-            && !self.admit_compaction_key(node, command, caller)
-        {
+        let exceeds_limit = BUDGET.is_full() && adds_data(command);
+        if exceeds_limit && !self.admit_compaction_key(node, command, caller) {
             node.log_rejection(
                 "the data takes 95 % of --memory-limit; delete keys and compact, or raise --memory-limit",
             );
@@ -66,6 +64,7 @@ impl GrowthLimit {
             put.key != COMPACTION_KEY || put.value.len() > REVISION_DIGITS || put.ignore_value
         };
         let second = node.clock().uptime().0.as_secs() + 1;
+
         matches!(command, Command::Txn(_))
             && command::sum_puts(command, |put| u64::from(is_other(put))) == 0
             && node.machine().check_access(&caller.who, command).is_ok()
@@ -92,6 +91,7 @@ pub(crate) fn admit_deletion(node: &Node, bytes: usize) -> Result<(), Error> {
     if bytes <= process_memory::limit() / 16 {
         return Ok(());
     }
+
     let free = process_memory::spare_for_deletion() + node.machine().store.cache_bytes();
     if bytes > free {
         let needed = bytes;

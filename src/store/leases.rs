@@ -50,6 +50,7 @@ impl Store {
         // uses this epoch or a newer one.
         let epoch = node.machine().auth.epoch();
         self.allow(|machine| machine.check_renewal(who, id)).await?;
+
         match self.renew_for(id, Some(epoch), who).await {
             // The leader's newer users and roles deny it. Catch up, to find the reason.
             Err(Error::Api(ApiError::AuthOldRevision)) => node.read_index().await.map(|()| None),
@@ -79,6 +80,7 @@ impl Store {
             Ok(())
         });
         allowed.await?;
+
         let here = || async {
             let answered = self.time_to_live_here(&request).await;
             answered.map(Answer::TimeToLive)
@@ -87,11 +89,13 @@ impl Store {
         let Answer::TimeToLive(mut response) = answer else {
             return Err(ApiError::LeaderChanged.into());
         };
+
         // List the keys on this member, so that they are charged to the client's connection.
         if request.keys && response.granted_ttl > 0 {
             self.node.read_index().await?;
             self.read_lease_keys(&mut response, memory).await?;
         }
+
         Ok(self.node.machine().check_lease_keys(who, response)?)
     }
 
@@ -114,6 +118,7 @@ impl Store {
             epoch,
             user: Some(who.header(0)),
         };
+
         let here = || async { self.renew_here(&renewal).await.map(Answer::Renewed) };
         let ask = Ask::Renew(renewal.clone());
         match self.node.ask_leader(ask, here).await? {
@@ -138,6 +143,7 @@ impl Store {
         let mut machine = node.machine_mut();
         let epoch = machine.auth.epoch();
         let late = self.shared.late_renewals.take(node.term(), epoch);
+
         let now = node.clock().uptime();
         for id in late {
             machine.lessor.renew(id, now);
@@ -182,24 +188,29 @@ impl LeaseService for Store {
             id: renewal.id,
             ttl,
         };
+
         let mut confirmed = false;
         loop {
             let outcome = {
                 // Read the time and the leadership under the lock, because both can change while this thread waits for
                 // it. With an outdated time, a lease could be renewed although its revocation is already proposed.
                 let mut machine = node.machine_mut();
-                if renewal
+                let is_outdated = renewal
                     .epoch
-                    .is_some_and(|epoch| epoch < machine.auth.epoch())
-                {
+                    .is_some_and(|epoch| epoch < machine.auth.epoch());
+                if is_outdated {
                     let who = renewal.user.as_ref().map(Who::of).unwrap_or_default();
                     machine
                         .check_renewal(&who, id)
                         .map_err(|_| ApiError::AuthOldRevision)?;
                 }
-                confirmed = confirmed || node.index_if_alone().is_some() && !node.is_behind();
+
+                if !confirmed {
+                    confirmed = node.index_if_alone().is_some() && !node.is_behind();
+                }
                 machine.lessor.renew(id, node.clock().uptime())
             };
+
             match outcome {
                 // The lease is renewed; now confirm the leadership and check again. This leader may have been deposed
                 // during a pause, and unapplied entries may revoke the lease or the permission. The renewal comes
@@ -208,8 +219,9 @@ impl LeaseService for Store {
                 Renewal::Renewed { .. } if !confirmed => {
                     let committed = node.confirm_leadership().await?;
                     // Wait at most half an election timeout, so that the renewal is answered in time.
-                    let (limit, missed) = (node.timing().election / 2, &self.shared.missed_soon);
-                    node.apply_within(limit, committed, missed).await;
+                    let limit = node.timing().election / 2;
+                    node.apply_within(limit, committed, &self.shared.missed_soon)
+                        .await;
                     confirmed = true;
                 }
                 // The lease may exist although it is unknown here: another member may have applied and acknowledged the
@@ -249,7 +261,9 @@ impl LeaseService for Store {
         // Another member may have acknowledged the lease grant before this member has applied it.
         let committed = node.confirm_leadership().await?;
         node.apply_until(committed).await;
-        let (machine, now) = (node.machine(), node.clock().uptime());
+
+        let machine = node.machine();
+        let now = node.clock().uptime();
         // Check again that this member leads. If it has lost the leadership meanwhile, it no longer has the expiry
         // times.
         if machine.lessor.is_primary() {

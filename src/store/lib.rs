@@ -79,6 +79,7 @@ impl Store {
         });
         let answers = node.take_over_quota().expect("a node has one store");
         let store = Store { node, shared };
+
         let Store { node, shared } = store.clone();
         let alarms = async move { shared.quota.raise_alarms(&node, answers).await };
         store.node.tasks().spawn("space alarms", alarms);
@@ -97,7 +98,8 @@ impl Store {
         wire: Box<dyn Wire>,
         log_join: LogJoin,
     ) -> BoxFuture<'_, io::Result<()>> {
-        let (node, leases) = (&self.node, self.clone());
+        let node = &self.node;
+        let leases = self.clone();
         // Without the box, each crate that serves peers would compile the peer protocol again.
         Box::pin(node.serve_peer(from, is_addressed, wire, log_join, leases))
     }

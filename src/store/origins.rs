@@ -58,7 +58,8 @@ impl Store {
         find: impl FnOnce(&Machine) -> Result<F, ApiError>,
         read: impl FnOnce(F, &dyn View) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let (found, tables) = (self.node.query(find).await??, self.node.tables().clone());
+        let found = self.node.query(find).await??;
+        let tables = self.node.tables().clone();
         let read = move || read(found, &*tables);
         self.shared.disk.run(client, read).await
     }

@@ -35,20 +35,24 @@ impl QuotaAlarm {
         if node.has_alarm(AlarmType::Nospace, member_id) {
             return true;
         }
+
         // Thousands of writes can reach the quota at once. They share one flush, and one blocking thread.
         let permit = self.checks.clone().acquire_owned().await;
         let fits = || !node.machine().is_over_quota(cost, node.size());
         if node.has_alarm(AlarmType::Nospace, member_id) {
             return true;
         }
+
         let tables = node.tables().clone();
         let flush = move || {
             let _permit = permit;
             tables.flush()
         };
-        if fits() || blocking(flush).await.is_ok() && fits() {
+        let has_room = fits() || (blocking(flush).await.is_ok() && fits());
+        if has_room {
             return false;
         }
+
         warn!(
             local_member_id = format!("{member_id:x}"),
             "message exceeded backend quota; raising alarm"

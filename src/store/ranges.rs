@@ -78,7 +78,9 @@ impl RangeStream {
         while self.chunks.step(&self.store.node.machine().store)? {
             tokio::task::yield_now().await;
         }
-        let (store, missing) = (self.store.clone(), self.chunks.missing());
+
+        let store = self.store.clone();
+        let missing = self.chunks.missing();
         let header = header(self.chunks.began_at());
         let account = self.memory.account().clone();
         let encode = move || {
@@ -105,6 +107,7 @@ impl Store {
         if !request.serializable {
             self.node.read_index().await?;
         }
+
         loop {
             let start = Instant::now();
             let scan = self.node.machine().range(who, request);
@@ -115,6 +118,7 @@ impl Store {
                     return Err(error.into());
                 }
             };
+
             match found {
                 Ok(found) => {
                     observe(start.elapsed(), Some(found.count()));
@@ -136,6 +140,7 @@ impl Store {
         if !txn::is_serializable(request) {
             node.read_index().await?;
         }
+
         loop {
             self.reserve_compared(request, memory).await?;
             let values = node.machine().begin_read_txn(who, request)?;
@@ -144,6 +149,7 @@ impl Store {
                 Err(Error::Api(ApiError::Compacted)) => continue,
                 compared => compared?,
             };
+
             let begun = node.machine().store.read_txn(request, succeeded, values)?;
             let Some((mut response, scans)) = begun else {
                 continue;
@@ -174,6 +180,7 @@ impl Store {
             // Counting the keys at an old revision takes about as long as a step.
             memory.account().next_step().await;
         }
+
         let longest = self.node.max_request_bytes();
         let mut chunks = node.machine().range_stream(who, request, longest)?;
         let most = chunks.limit(BUDGET.capacity() / STREAM_FRACTION);
@@ -195,6 +202,7 @@ impl Store {
         if !txn::stored(request).iter().any(is_range) {
             return Ok(());
         }
+
         let keys = self.node.query_local(|Machine { store, .. }| {
             store.compared_keys(request).min(store.live_keys())
         });
@@ -231,29 +239,26 @@ impl Store {
         response: &mut LeaseTimeToLiveResponse,
         memory: &mut Charge,
     ) -> Result<(), Error> {
-        let (id, mut bytes) = (LeaseId(response.id), 0);
+        let id = LeaseId(response.id);
+        let mut bytes = 0;
         loop {
             memory.account().next_step().await;
             let known = response.keys.len();
             let (more, all) = self.node.query_local(|machine| {
-                (
-                    machine.add_lease_keys(response),
-                    machine.lessor.key_count(id),
-                )
+                let more = machine.add_lease_keys(response);
+                (more, machine.lessor.key_count(id))
             });
+
             let keys = response.keys.len();
-            bytes += response
-                .keys
-                .iter()
-                .skip(known)
-                .map(Vec::len)
-                .sum::<usize>();
+            let new_keys = response.keys.iter().skip(known);
+            bytes += new_keys.map(Vec::len).sum::<usize>();
             let needed = response_memory(keys, bytes);
             match memory.reserve(needed, extrapolate(needed, keys, all)) {
                 Ok(()) if more => {}
                 Ok(()) => return Ok(()),
                 Err(_) => {
-                    (response.keys, bytes) = (Vec::new(), 0);
+                    response.keys = Vec::new();
+                    bytes = 0;
                     memory.retry().await?;
                 }
             }
@@ -285,15 +290,19 @@ impl Store {
                 break used + needed;
             }
         };
-        let (tables, missing) = (self.node.tables(), scan.missing());
+
+        let tables = self.node.tables();
+        let missing = scan.missing();
         // Sorting copies the values, so a large result takes long even if nothing is missing.
         let is_large = scan.keys() > 1 && memory.is_large();
         if missing == 0 && !is_large {
             return scan.finish(&**tables);
         }
+
         // Move the memory charge into the closure. The closure keeps running, and using that memory, if the call is
         // cancelled.
-        let (tables, mut charge) = (tables.clone(), memory.take());
+        let tables = tables.clone();
+        let mut charge = memory.take();
         let finish = move || {
             let mut values = 0;
             let found = scan.finish_within(&*tables, |bytes| {
@@ -304,6 +313,7 @@ impl Store {
             });
             (found, charge)
         };
+
         let records = if is_large { SLOW_READ_RECORDS } else { missing };
         let found;
         (found, *memory) = self.load(memory.account(), records, finish).await;
@@ -316,15 +326,18 @@ impl Store {
         scans: Vec<RangeScan>,
         memory: &mut Charge,
     ) -> Result<Vec<RangeResponse>, Error> {
-        let (mut found, mut keys) = (Vec::with_capacity(scans.len()), 0);
+        let mut found = Vec::with_capacity(scans.len());
+        let mut keys = 0;
         // Reserve the results of all single keys first, so that none is held or copied without a charge.
         let mut used: usize = scans.iter().map(RangeScan::bytes).sum();
         memory.reserve(response_memory(0, used), 0)?;
+
         for scan in scans {
             if keys >= SLOW_READ_RECORDS {
                 memory.account().next_step().await;
                 keys = 0;
             }
+
             used -= scan.bytes();
             let range = self.read_range(scan, used, memory).await?;
             let is_long = range.count() > 1 && memory.is_large();
@@ -333,6 +346,7 @@ impl Store {
                 (response.encoded_len(), response)
             };
             let (length, response) = convert(memory.account(), is_long, decode).await;
+
             used += response_memory(response.kvs.len(), length);
             keys += response.kvs.len().max(1);
             found.push(response);
@@ -351,6 +365,7 @@ impl Store {
                 Err(Error::Api(ApiError::TooManyRequests)) => {}
                 found => return found.map_err(Error::reply_lost),
             }
+
             let mut held = memory.account().charge(Kind::Requests);
             held.set(size_of_val(&scans[..]) + scans.iter().map(RangeScan::bytes).sum::<usize>());
             // Do not return `TooManyRequests`: the client would repeat a write that is already applied.
@@ -371,6 +386,7 @@ impl Store {
         if let Command::Txn(request) = command {
             self.reserve_compared(request, &mut memory).await?;
         }
+
         let values = self.node.machine().store.preload(&command::stored(command));
         let mut values = self.load_values(client, values).await;
         match values.take_error() {
@@ -400,13 +416,15 @@ impl Store {
         if missing == 0 {
             return work();
         }
-        let (shared, start) = (&self.shared, self.node.clock().uptime().0);
+
+        let shared = &self.shared;
+        let start = self.node.clock().uptime().0;
         let until = &shared.diverted_until;
-        if missing >= SLOW_READ_RECORDS
-            || start < Duration::from_micros(until.load(Ordering::Relaxed))
-        {
+        let is_diverted = start < Duration::from_micros(until.load(Ordering::Relaxed));
+        if missing >= SLOW_READ_RECORDS || is_diverted {
             return shared.disk.run(client, work).await;
         }
+
         let done = work();
         let took = self.node.clock().uptime().0.saturating_sub(start);
         if took >= SLOW_LOAD {

@@ -13,10 +13,12 @@ pub fn reclaim_slice(node: &Node, records: usize) -> (Progress, usize) {
     if !node.tables().has_capacity() {
         return (Progress::More, 0);
     }
+
     let held = Instant::now();
     let (batch, progress) = machine.store.compact_at_most(records);
     let deleted = batch.writes.len();
     metrics::DB_COMPACTION_KEYS.inc_by(deleted as u64);
+
     let applied = machine.applied().map_or(0, |applied| applied.index);
     // Write the batch before the lock is released, so that it stays in order with the writes of applied entries.
     node.tables().write(batch, applied);

@@ -33,7 +33,8 @@ impl Store {
 
     /// Returns the revision after which a watch without a start revision reports changes. This member has applied it.
     pub async fn watch_start(&self, request: WatchArrival) -> i64 {
-        let (node, index) = (&self.node, request.committed);
+        let node = &self.node;
+        let index = request.committed;
         node.apply_within(node.timing().request(), index, &self.shared.missed)
             .await;
         node.revision_at(index).unwrap_or(0).max(request.revision)

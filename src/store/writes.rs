@@ -60,9 +60,11 @@ impl Store {
         command: impl Fn() -> Command,
     ) -> Result<(), Error> {
         let node = &self.node;
-        if cost == 0 || quota.is_none_or(|quota| node.size().saturating_add(cost) < quota) {
+        let fits = cost == 0 || quota.is_none_or(|quota| node.size().saturating_add(cost) < quota);
+        if fits {
             return Ok(());
         }
+
         // Check the permission first: the NOSPACE alarm stops all writes, so raising it requires write access.
         let allowed = self.allow(|machine| machine.check_access(who, &command()));
         if allowed.await.is_err() || self.shared.quota.raise_alarm(node, cost).await {
@@ -121,7 +123,9 @@ impl Store {
         let loaded = self.load_stored(command, client);
         let loaded = tokio::time::timeout(self.node.timing().request(), loaded).await;
         let kept = loaded.map_err(|_| ApiError::Timeout)??;
-        let (needed, free) = (KEPT_COPIES * kept, BUDGET.largest());
+
+        let needed = KEPT_COPIES * kept;
+        let free = BUDGET.largest();
         if needed > free && kept > self.node.max_request_bytes() {
             return Err(Detailed::KeptValuesTooLarge { needed, free }.into());
         }
@@ -143,14 +147,17 @@ impl Store {
             // Box the futures that few commands need, so that those of ordinary puts stay small.
             Box::pin(node.read_index()).await?;
         }
+
         node.admit(&command)?;
         self.shared.growth.admit(node, &command, &caller)?;
         let proposal = node.build_proposal(command, caller, &mut memory)?;
         let command = command::of(&proposal).expect("it was built from a command");
+
         let mut stored = self.visited_bytes(command)?;
         if !command::stored(command).is_empty() {
             stored += Box::pin(self.admit_values(command, client)).await?;
         }
+
         let deletion = capacity::deletion_bytes(node, command);
         capacity::admit_deletion(node, deletion)?;
         node.submit(proposal, memory, stored + deletion).await
