@@ -57,6 +57,7 @@ pub fn unquote_prefix(text: &str) -> Option<(Vec<u8>, &str)> {
         let end = rest.find('`')?;
         return Some((rest.as_bytes()[..end].to_vec(), &rest[end + 1..]));
     }
+
     let mut value = Vec::new();
     let mut rest = text.strip_prefix('"')?;
     loop {
@@ -111,6 +112,7 @@ pub fn int(text: &str, base: u32) -> Result<i64, NumError> {
         Some(b'+') => (false, &text[1..]),
         _ => (false, text),
     };
+
     let magnitude = uint(digits, base)?;
     let value = if negative {
         0i64.checked_sub_unsigned(magnitude)
@@ -201,6 +203,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if let Some(nanos) = crate::parse_duration_ns(text) {
         return Ok(Duration::from_nanos(nanos.max(0) as u64));
     }
+
     let quoted = quote(text.as_bytes());
     let is_number = |part: &str| part.chars().all(|c| c.is_ascii_digit() || c == '.');
     let unsigned = text.trim_start_matches(['-', '+']);
@@ -208,6 +211,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         .split(|c: char| c.is_ascii_digit() || c == '.')
         .rfind(|part| !part.is_empty());
     let begins_with_digit = unsigned.starts_with(|c: char| c.is_ascii_digit());
+
     Err(match unit {
         None if begins_with_digit && is_number(unsigned) => {
             format!("time: missing unit in duration {quoted}")
@@ -232,6 +236,7 @@ pub fn split_csv(text: &str) -> Result<Vec<String>, String> {
     if text.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut items = Vec::new();
     let mut rest = text;
     loop {
@@ -246,6 +251,7 @@ pub fn split_csv(text: &str) -> Result<Vec<String>, String> {
             }
         };
         items.push(item);
+
         match after.strip_prefix(',') {
             Some(next) => rest = next,
             None if after.is_empty() => return Ok(items),

@@ -29,6 +29,7 @@ pub fn parse_duration_ns(text: &str) -> Option<i64> {
     if rest.is_empty() {
         return None;
     }
+
     let mut total = 0.0;
     while !rest.is_empty() {
         let digits = rest
@@ -36,6 +37,7 @@ pub fn parse_duration_ns(text: &str) -> Option<i64> {
             .filter(|&at| at > 0)?;
         let number: f64 = rest[..digits].parse().ok()?;
         rest = &rest[digits..];
+
         let end = rest
             .find(|c: char| c.is_ascii_digit() || c == '.')
             .unwrap_or(rest.len());
@@ -43,6 +45,7 @@ pub fn parse_duration_ns(text: &str) -> Option<i64> {
         total += number * scale;
         rest = &rest[end..];
     }
+
     (total <= i64::MAX as f64).then_some(if negative {
         -total as i64
     } else {
@@ -68,6 +71,7 @@ pub fn format_duration(duration: Duration) -> String {
             text
         }
     };
+
     match nanos {
         0 => "0s".into(),
         1..1_000 => format!("{nanos}ns"),
@@ -75,7 +79,8 @@ pub fn format_duration(duration: Duration) -> String {
         1_000_000..1_000_000_000 => format!("{}ms", trimmed(nanos as f64 / 1e6, 6)),
         _ => {
             let seconds = duration.as_secs();
-            let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
+            let hours = seconds / 3600;
+            let minutes = seconds / 60 % 60;
             let rest = trimmed(
                 (seconds % 60) as f64 + f64::from(duration.subsec_nanos()) / 1e9,
                 9,
@@ -98,6 +103,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         Some(prefix) if !prefix.is_empty() => (1024_u64, prefix),
         _ => (1000, unit),
     };
+
     let prefixes = ["", "K", "M", "G", "T"];
     let power = prefixes
         .iter()
@@ -122,12 +128,14 @@ pub fn human_size(bytes: u64) -> String {
     if bytes < 10 {
         return format!("{bytes} B");
     }
+
     let mut exponent = 0;
     let mut unit = 1u64;
     while bytes / unit >= 1000 {
         unit *= 1000;
         exponent += 1;
     }
+
     let value = (bytes as f64 / unit as f64 * 10.0 + 0.5).floor() / 10.0;
     let name = UNITS[exponent];
     if value < 10.0 {
