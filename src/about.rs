@@ -127,6 +127,7 @@ fn suggestion(word: &str) -> String {
         std::iter::once((*name, format!("kv {name}"))).chain(below)
     });
     let known: Vec<(&str, String)> = programs.collect();
+
     let names = known.iter().map(|(name, _)| *name);
     let completed = names
         .clone()

@@ -21,6 +21,7 @@ fn main() -> ExitCode {
     let called = args.first().and_then(|path| Path::new(path).file_name());
     let called = called.map(|name| name.to_string_lossy().into_owned());
     let called = called.unwrap_or_default();
+
     let asks = |question: &str| args.get(1).is_some_and(|word| word == question);
     if asks(shells::COMPLETE_COMMAND) {
         return programs::complete(&called, &args[2..]);
@@ -29,6 +30,7 @@ fn main() -> ExitCode {
     if is_cobra && asks(shells::COBRA_COMPLETE_COMMAND) {
         return programs::complete_for_cobra(&called, &args[2..]);
     }
+
     let mut program = match called.as_str() {
         "etcd" => "server".into(),
         "etcdctl" => "ctl".into(),
@@ -42,6 +44,7 @@ fn main() -> ExitCode {
         program = args.remove(1);
         args.push("--help".into());
     }
+
     match program.to_string_lossy().as_ref() {
         "server" if is_for_proxy(&args) => kv_proxy::main_of_etcd(args),
         "server" => {

@@ -34,13 +34,13 @@ pub(crate) fn page(name: &str) -> Option<String> {
         "benchmark" => include_str!("../man/sections/benchmark.roff"),
         _ => return None,
     };
-    let (title, source) = (
-        name.to_uppercase(),
-        concat!("kv ", env!("CARGO_PKG_VERSION")),
-    );
+
+    let title = name.to_uppercase();
+    let source = concat!("kv ", env!("CARGO_PKG_VERSION"));
     let mut page = Roff::new()
         .control("TH", [title.as_str(), "1", "\"\"", source])
         .render();
+
     for line in written.lines() {
         page += &match line.strip_prefix(".\\\" generate ") {
             Some(request) => generate(request).expect("the request names a known program"),
@@ -64,6 +64,7 @@ fn generate(request: &str) -> Option<String> {
         }
         None => (programs::definitions(path), Scope::Etcd),
     };
+
     match what {
         "flags" => Some(server_flags()),
         "options" => Some(options(&program, scope)),
@@ -78,6 +79,7 @@ fn server_flags() -> String {
     let shown = flags::FLAGS.iter();
     let shown =
         Vec::from_iter(shown.filter(|flag| matches!(flag.support, Support::Full | Support::Inert)));
+
     let mut text = String::new();
     for group in shown.chunk_by(|a, b| a.group == b.group) {
         let args = group.iter().map(|flag| {
@@ -102,8 +104,10 @@ fn commands(parent: &Command, path: &str, scope: Scope) -> String {
             Scope::Etcd => continue,
             Scope::Additions | Scope::All => Scope::All,
         };
+
         let options = options(command, scope);
-        if !options.is_empty() || (scope != Scope::Additions && !command.has_subcommands()) {
+        let is_listed_without_options = scope != Scope::Additions && !command.has_subcommands();
+        if !options.is_empty() || is_listed_without_options {
             let usage = command.clone().render_usage().to_string();
             let title = roman(format!("{path} {}", usage.trim_start_matches("Usage: ")));
             text += &Roff::new().control("SS", []).text([title]).to_roff();
@@ -127,6 +131,7 @@ fn options(command: &Command, scope: Scope) -> String {
         flag.clone()
             .hide_default_value(is_unset && flag.get_action().takes_values())
     });
+
     let listed = Command::new("options").disable_help_flag(true).args(shown);
     section(listed, Man::render_options_section)
 }

@@ -104,6 +104,7 @@ pub(crate) fn complete(name: &str, asked: &[OsString]) -> ExitCode {
     };
     let typed = PartialLine::read(line);
     let words = typed.words.get(1..).unwrap_or_default();
+
     // In a line such as `kv server --name`, complete only the flags of the program that the first word names.
     let program = match words {
         [program, _, ..] if !NAMES[1..].contains(&name) => {
@@ -116,6 +117,7 @@ pub(crate) fn complete(name: &str, asked: &[OsString]) -> ExitCode {
         Some((_, program)) => (program, &words[1..]),
         None => (definitions(name), words),
     };
+
     let cursor = Cursor::find(&root, words);
     let candidates = cursor.candidates(|what| ask(name, what, &cursor));
     match kv_cmdline::write(shells::answer(&asked, &typed, candidates).as_bytes()) {
@@ -150,6 +152,7 @@ fn ask(name: &str, what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
         (true, "NAME") => {}
         (true, _) => return Vec::new(),
     }
+
     let dir = cursor.flags.get("dir").and_then(|values| values.last());
     let dir = dir.map_or(Path::new(kv_local::DEFAULT_DIR), Path::new);
     let names = kv_local::names(dir)
