@@ -79,6 +79,10 @@ impl Cache {
             self.get(handle) == Some((lease, value)),
             "a new handle leads to its value"
         );
+        debug_assert!(
+            self.chunks.len() <= self.capacity().max(1),
+            "only a single chunk may exceed the limit of the cache"
+        );
         handle
     }
 

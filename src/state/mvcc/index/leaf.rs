@@ -332,6 +332,10 @@ impl<const N: usize> Leaf<N> {
     }
 
     fn store(&mut self, index: usize, key: &[u8]) {
+        debug_assert!(
+            key.starts_with(self.prefix()),
+            "all keys of a leaf start with its prefix"
+        );
         if key.len() > INLINE_KEY {
             self.store_long(index, key.into());
             return;
