@@ -397,7 +397,8 @@ impl Store {
 
     /// Loads from disk the stored values that a command depends on and that are not in memory yet.
     async fn load_values(&self, client: &Arc<Account>, values: Values) -> Values {
-        let (tables, missing) = (self.node.tables().clone(), values.missing());
+        let tables = self.node.tables().clone();
+        let missing = values.missing();
         let load = move || values.load(&*tables);
         // Box this future, so that the futures of calls that load no values stay small.
         Box::pin(self.load(client, missing, load)).await
