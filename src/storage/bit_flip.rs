@@ -26,6 +26,7 @@ pub(crate) fn correct_by_syndrome(bytes: &[u8], syndrome: u32) -> Option<Vec<u8>
         effect = (effect >> 1) ^ ((effect & 1) * POLYNOMIAL);
         effect == syndrome
     })?;
+
     let mut corrected = bytes.to_vec();
     corrected[bit / 8] ^= 1 << (bit % 8);
     Some(corrected)

@@ -61,6 +61,7 @@ impl Sled {
         RealDisk.create_dir(dir)?;
         // The last process may have ended before its sync. What it wrote must be durable before anything depends on it.
         sync_all(dir)?;
+
         let current = read_text(&RealDisk, &dir.join(CURRENT))?;
         let current = current.map(|text| text.parse()).transpose();
         Ok(Sled {
@@ -77,15 +78,18 @@ impl Sled {
         remove_if_there(&RealDisk, &path)?;
         let db = open(&path).and_then(|db| insert(&db, record).map(|()| db));
         let db = db.map_err(|error| fault(&path, error))?;
+
         sync_all(&path)?;
         RealDisk.sync_dir(&self.dir)?;
         replace_text(&RealDisk, &self.dir, CURRENT, &number.to_string())?;
+
         self.current = Some(number);
         self.open = Some(Database {
             db,
             log: RealDisk.open(&path.join("db"), false)?,
             written: record.len(),
         });
+
         let mut unused = RealDisk.list(&self.dir)?;
         unused.retain(|other| *other != path && !other.ends_with(CURRENT));
         unused.iter().try_for_each(|other| RealDisk.remove(other))
@@ -97,12 +101,15 @@ impl Catalog for Sled {
         let Some(current) = self.current else {
             return Ok(None);
         };
-        let (path, copy) = (self.dir.join(current.to_string()), self.dir.join(COPY));
+
+        let path = self.dir.join(current.to_string());
+        let copy = self.dir.join(COPY);
         remove_if_there(&RealDisk, &copy)?;
         match copy_all(&path, &copy) {
             Err(fault) if is_missing(&fault) => return Err(damaged(&path, "it is missing")),
             copied => copied?,
         }
+
         let record = open(&copy).and_then(|db| db.get(KEY));
         RealDisk.remove(&copy)?;
         let record = record.map_err(|error| fault(&path, error))?;
@@ -139,6 +146,7 @@ fn sync_all(path: &Path) -> Result<()> {
             .iter()
             .try_for_each(|path| sync_all(path))?;
     }
+
     let synced = fs::File::open(path).and_then(|file| file.sync_all());
     synced.map_err(|error| Fault::io("sync", path, error))
 }
@@ -149,6 +157,7 @@ fn copy_all(from: &Path, to: &Path) -> Result<()> {
     if !from.is_dir() {
         return copy_contents(from, to).map_err(failed);
     }
+
     fs::create_dir(to).map_err(failed)?;
     let copy = |path: &PathBuf| copy_all(path, &to.join(path.file_name().unwrap_or_default()));
     RealDisk.list(from)?.iter().try_for_each(copy)

@@ -64,11 +64,12 @@ impl Writer {
     pub fn create(disk: Arc<dyn Disk>, dir: &Path) -> Result<Writer> {
         // Some network file systems always report 0.
         let free = disk.free(dir).filter(|(free, _)| *free > 0);
-        if free.is_some_and(|(free, size)| {
-            free < disk_space::low(size) / 4 + STEP_BYTES.min(size / 64)
-        }) {
+        let is_nearly_full =
+            |(free, size): (u64, u64)| free < disk_space::low(size) / 4 + STEP_BYTES.min(size / 64);
+        if free.is_some_and(is_nearly_full) {
             return Err(no_space(dir));
         }
+
         let file = disk.open(&dir.join(UNFINISHED), true)?;
         file.set_len(0)?;
         Ok(Writer {
@@ -94,6 +95,7 @@ impl Writer {
         let frame = [&length[..], block, &self.chain.to_le_bytes()].concat();
         self.file.write_at(&frame, self.offset)?;
         self.offset += frame.len() as u64;
+
         // Sync regularly, because one large sync at the end would delay the log's syncs.
         if self.offset - self.synced >= STEP_BYTES {
             self.file.sync()?;
@@ -121,7 +123,8 @@ impl Writer {
     /// Renames the finished checkpoint so that the next start reads it. Returns its size. After an error, the rename
     /// may still have happened.
     pub fn publish(self) -> Result<u64> {
-        let (from, to) = (self.dir.join(UNFINISHED), self.dir.join(FILE));
+        let from = self.dir.join(UNFINISHED);
+        let to = self.dir.join(FILE);
         // Keeps the rename from freeing all space of the old checkpoint at once.
         let _old = self.disk.open(&to, false).map(SoleHandle::new);
         self.disk.rename(&from, &to)?;
@@ -155,6 +158,7 @@ impl Reader {
             Err(fault) if is_missing(&fault) => return Ok(None),
             file => file?,
         };
+
         let mut found = [0; HEADER_BYTES];
         file.read_at(&mut found, 0)?;
         let needed = (&found[20..]).get_u64_le();
@@ -162,6 +166,7 @@ impl Reader {
             let reason = "its header is invalid, or it belongs to other or newer data";
             return Err(damaged(&path, reason));
         }
+
         Ok(Some(Reader {
             length: file.len()?,
             path,
@@ -179,6 +184,7 @@ impl Reader {
                 &format!("invalid block at offset {}", self.offset),
             )
         };
+
         let mut length = [0; 4];
         self.file.read_at(&mut length, self.offset)?;
         let length = u32::from_le_bytes(length) as usize;
@@ -187,17 +193,20 @@ impl Reader {
         if end > self.length || (end == self.length) != (length == 0) {
             return Err(invalid());
         }
+
         let mut block = vec![0; length + 4];
         self.file.read_at(&mut block, self.offset + 4)?;
         let chain = checksum(self.chain, &block[..length]);
         if block[length..] != chain.to_le_bytes() {
             return Err(invalid());
         }
+
         if length == 0 {
             return Ok(None);
         }
         block.truncate(length);
-        (self.chain, self.offset) = (chain, end);
+        self.chain = chain;
+        self.offset = end;
         Ok(Some(block))
     }
 }

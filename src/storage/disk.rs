@@ -130,6 +130,7 @@ pub fn read_text(disk: &dyn Disk, path: &Path) -> Result<Option<String>> {
         Err(fault) if is_missing(&fault) => return Ok(None),
         file => file?,
     };
+
     let mut text = vec![0; file.len()? as usize];
     let read = file.read_at(&mut text, 0)?;
     Ok(Some(String::from_utf8_lossy(&text[..read]).into_owned()))
@@ -150,6 +151,7 @@ pub fn replace_text(disk: &dyn Disk, dir: &Path, name: &str, text: &str) -> Resu
     file.set_len(0)?;
     file.write_at(text.as_bytes(), 0)?;
     file.sync()?;
+
     disk.rename(&unfinished, &dir.join(name))?;
     disk.sync_dir(dir)
 }
@@ -185,6 +187,7 @@ impl Disk for RealDisk {
         if let Some(parent) = path.ancestors().nth(missing.len() + 1) {
             self.sync_dir(parent).ok();
         }
+
         for dir in missing.into_iter().rev() {
             match DirBuilder::new().mode(0o700).create(dir) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => {}
@@ -250,6 +253,7 @@ impl Disk for RealDisk {
             }
             other => other.map(|()| directory),
         };
+
         match held {
             Ok(held) => Ok(DirLock {
                 _held: Box::new(Locked(held)),

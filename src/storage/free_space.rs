@@ -73,10 +73,12 @@ impl FreeSpace {
                 file.allocate(reserve(size)).ok();
             }
         }
+
         let log = self.free_in(&self.log);
         if log.is_some_and(|(free, size)| free < low(size)) {
             low_dir = low_dir.or(Some(&*self.log));
         }
+
         if let Some((least, _)) = data.into_iter().chain(log).min() {
             metrics::DISK_FREE.set(i64::try_from(least).unwrap_or(i64::MAX));
         }
@@ -107,6 +109,7 @@ impl FreeSpace {
             // If this fails, the start waits for other space.
             file.set_len(0).ok();
         }
+
         // Half of the reserve is enough, so that a member that has used some of it can start again.
         let is_full = |(free, size)| free < reserve(size) / 2;
         let mut dirs = [&*self.data, &*self.log].into_iter();

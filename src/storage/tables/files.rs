@@ -89,6 +89,7 @@ impl View for Stored {
         if table == Table::Revisions {
             return self.history.scan(from, to, budget, Segment::value);
         }
+
         let rows = self.journal.rows()?.range(table as u8, from);
         let copy = Bytes::copy_from_slice;
         let pairs = rows.map(|(key, value)| (copy(key), copy(value)));
@@ -106,12 +107,14 @@ impl Stored {
         for number in [self.journal.number, self.journal.checksum, next_number] {
             out.put_u32_le(number);
         }
+
         out.put_slice(&self.history.newest);
         for segment in &self.history.segments {
             for number in [segment.number, segment.length, segment.dead] {
                 out.put_u32_le(number);
             }
         }
+
         out.put_u32_le(crc32c::crc32c(&out));
         out
     }
@@ -120,10 +123,12 @@ impl Stored {
     fn decode(directory: &Directory, mut record: &[u8]) -> Result<(Stored, u32)> {
         let [id, commits, applied, length] = [(); 4].map(|()| record.get_u64_le());
         let [number, checksum, next_number] = [(); 3].map(|()| record.get_u32_le());
+
         let (path, file) = directory.open(number, JOURNAL, length)?;
         let spare = directory.disk.open(&path.with_extension(SPARE), true)?;
         let files = [file, Arc::new(SoleHandle::new(spare))];
         let journal = Journal::new(number, path, files, length, checksum);
+
         let mut blocks = decode_blocks(journal.rows()?);
         let mut history = History {
             newest: take_key(&mut record),
@@ -141,12 +146,14 @@ impl Stored {
                 blocks: blocks.remove(&number).unwrap_or_default(),
             }));
         }
+
         if !history.is_ordered() {
             return Err(damaged(
                 &directory.path,
                 "the journal does not match the catalog",
             ));
         }
+
         let stored = Stored {
             id,
             commits,
@@ -219,6 +226,7 @@ impl Directory {
             Vec::from([JOURNAL, SPARE].map(|kind| self.path_of(stored.journal.number, kind)));
         listed.extend(stored.history.segments.iter().map(|one| one.path.clone()));
         listed.sort();
+
         for path in self.disk.list(&self.path)? {
             let is_ours = path
                 .extension()
@@ -263,23 +271,23 @@ impl Files {
         if !disk.list(dir)?.contains(&path) {
             create(&disk, dir)?;
         }
+
         let catalog_dir = path.join(CATALOG);
         if !exists(&*disk, dir) {
             return Err(foreign(&*disk, &path));
         }
+
         // The last process may have ended between renaming the directory and syncing that.
         disk.sync_dir(dir)?;
         let catalog = disk.open_catalog(&catalog_dir)?;
         let record = catalog.read()?.unwrap_or_default();
         let directory = Directory { disk, path };
         let (stored, next_number) = Stored::decode(&directory, verify(&catalog_dir, &record)?)?;
+
+        let changes = stored.journal.rows()?.changes();
+        let journal_base = changes.map(|change| change.len() as u64).sum();
         Ok(Files {
-            journal_base: stored
-                .journal
-                .rows()?
-                .changes()
-                .map(|one| one.len() as u64)
-                .sum(),
+            journal_base,
             directory,
             catalog,
             stored: Arc::new(stored),
@@ -292,7 +300,8 @@ impl Files {
     /// Stores the writes of a generation.
     pub(super) fn write(&mut self, generation: &Generation) -> Result<()> {
         let mut history = self.stored.history.clone();
-        let (mut deleted, mut added) = (Vec::new(), Vec::new());
+        let mut deleted = Vec::new();
+        let mut added = Vec::new();
         for (key, value) in generation.changes(Table::Revisions) {
             match (Key::try_from(&key[..]), value) {
                 (Ok(key), None) => deleted.push(key),
@@ -305,8 +314,10 @@ impl Files {
                 }
             }
         }
+
         self.damage = history.delete(&deleted)?;
         self.append(&mut history, &added)?;
+
         let mut changes = Vec::new();
         for table in Table::ALL
             .into_iter()
@@ -316,6 +327,7 @@ impl Files {
                 journal::encode(&mut changes, table as u8, key, value.as_deref());
             }
         }
+
         self.commit(history, changes, generation.applied)
     }
 
@@ -351,6 +363,7 @@ impl Files {
                 Some(last) => Arc::unwrap_or_clone(last),
                 None => self.create_segment()?,
             };
+
             let mut appender = Appender::new(&mut segment);
             while let Some(&(key, value)) = records.split_off_first() {
                 appender.push(key, value.clone())?;
@@ -374,6 +387,7 @@ impl Files {
             Rewrite::Before(number) => usage.dead > 0 && segment.number < number,
         };
         let fits = |segment: &Segment, usage: Usage| is_due(segment, usage) && usage.live() <= room;
+
         let mut history = self.stored.history.clone();
         let Some(run) = history.choose(fits, room.min(self.segment_bytes())) else {
             let full = Fault::io(
@@ -383,6 +397,7 @@ impl Files {
             );
             return Ok(history.choose(is_due, 0).map_or(Ok(false), |_| Err(full)));
         };
+
         let mut segment = self.create_segment()?;
         let mut appender = Appender::new(&mut segment);
         let mut sources = history.segments[run.clone()].iter_mut();
@@ -395,6 +410,7 @@ impl Files {
             Err(fault) if fault.is_damage() => self.damage = Some(fault),
             Err(fault) => return Err(fault),
         }
+
         self.commit(history, Vec::new(), self.stored.applied)?;
         Ok(Ok(true))
     }
@@ -420,6 +436,7 @@ impl Files {
             self.journal_base = journal.length / 8 * 5;
             return Ok(journal);
         }
+
         self.journal_base = changes.len() as u64;
         let number = self.take_number();
         let shorter = self.directory.create_journal(number)?.append(changes)?;
@@ -433,6 +450,7 @@ impl Files {
         if journal.length > 2 * self.journal_base + self.min_file_bytes / 16 {
             journal = self.shorten(journal)?;
         }
+
         self.publish(Stored {
             applied,
             history,
@@ -443,7 +461,8 @@ impl Files {
 
     /// Writes the catalog, which is the commit point.
     fn publish(&mut self, mut stored: Stored) -> Result<()> {
-        let (history, before) = (&stored.history, &self.stored);
+        let history = &stored.history;
+        let before = &self.stored;
         assert!(stored.applied >= before.applied && history.newest >= before.history.newest);
         assert!(
             history
@@ -452,6 +471,7 @@ impl Files {
                 .all(|one| one.number < self.next_number)
         );
         debug_assert!(history.is_ordered());
+
         stored.commits += 1;
         stored.usage = usage(&stored.history, &stored.journal);
         self.catalog.write(&stored.encode(self.next_number))?;
@@ -462,10 +482,12 @@ impl Files {
 
 /// Creates empty tables. They appear atomically, so that existing tables always have a record in their catalog.
 fn create(disk: &Arc<dyn Disk>, dir: &Path) -> Result<()> {
-    let (disk, path) = (disk.clone(), dir.join(UNFINISHED));
+    let disk = disk.clone();
+    let path = dir.join(UNFINISHED);
     remove_if_there(&*disk, &path)?;
     disk.create_dir(&path)?;
     format::write(&*disk, &path)?;
+
     let directory = Directory { disk, path };
     let stored = Stored {
         id: fastrand::u64(..),
@@ -475,6 +497,7 @@ fn create(disk: &Arc<dyn Disk>, dir: &Path) -> Result<()> {
         history: History::default(),
         journal: Arc::new(directory.create_journal(0)?),
     };
+
     let Directory { disk, path } = directory;
     disk.open_catalog(&path.join(CATALOG))?
         .write(&stored.encode(1))?;
@@ -487,6 +510,7 @@ fn foreign(disk: &dyn Disk, db: &Path) -> Fault {
     let read = disk
         .open(db, false)
         .and_then(|file| file.read_at(&mut head, 0));
+
     let db = db.display();
     if read.is_ok() && is_bbolt(&head) {
         return Fault::Unsupported(format!(
@@ -509,6 +533,7 @@ fn verify<'a>(dir: &Path, record: &'a [u8]) -> Result<&'a [u8]> {
             "the list of files is missing or does not match its checksum",
         ));
     };
+
     format::check_number(dir, u32::from_le_bytes(*format))?;
     Ok(rest)
 }
@@ -532,6 +557,7 @@ fn encode_blocks(changes: &mut Vec<u8>, old: &History, new: &History) {
         if old.is_some_and(|old| Arc::ptr_eq(old, segment)) {
             continue;
         }
+
         let mut old_rows = old
             .map_or(&[][..], |old| &old.blocks)
             .chunks(BLOCKS_PER_ROW);
@@ -548,6 +574,7 @@ fn encode_blocks(changes: &mut Vec<u8>, old: &History, new: &History) {
             }
         }
     }
+
     for segment in gone.into_values() {
         for row in 0..segment.blocks.len().div_ceil(BLOCKS_PER_ROW) {
             journal::encode(changes, BLOCKS, key(segment, row).as_flattened(), None);

@@ -38,6 +38,7 @@ impl Changes {
             self.tail.push((key, value));
             return None;
         }
+
         match self.search(&key) {
             Ok(at) => return Some(mem::replace(&mut self.tail[at].1, value)),
             Err(0) => {}
@@ -74,6 +75,7 @@ impl Generation {
         assert!(applied >= self.applied, "{applied} after {}", self.applied);
         self.applied = applied;
         self.batches += 1;
+
         // Only the revisions can have millions of writes in one batch.
         let revisions = &mut self.tables[Table::Revisions.index()];
         revisions.tail.reserve(batch.writes.len());
@@ -118,6 +120,7 @@ impl Generation {
         let changes = &self.tables[table.index()];
         let end = to.map_or(Bound::Unbounded, Bound::Excluded);
         let mapped = changes.map.range::<[u8], _>((Bound::Included(from), end));
+
         let position = |key: &[u8]| changes.search(key).unwrap_or_else(|at| at);
         let tail = &changes.tail[position(from)..to.map_or(changes.tail.len(), position)];
         mapped.chain(tail.iter().map(|(key, value)| (key, value)))
@@ -130,7 +133,8 @@ pub(super) fn merge<'a>(
     older: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,
     limit: usize,
 ) -> Vec<Change> {
-    let (mut newer, mut older) = (newer.peekable(), older.peekable());
+    let mut newer = newer.peekable();
+    let mut older = older.peekable();
     let mut merged = Vec::new();
     while merged.len() < limit {
         let next = match (newer.peek(), older.peek()) {

@@ -70,9 +70,11 @@ impl History {
             }
             (None, None) => return Ok(None),
         };
+
         let Some(entry) = entries.iter().find(|entry| entry.key == key) else {
             return Ok(None);
         };
+
         // A cached value must not keep a much larger block in memory.
         let value = segment.value(block, entry)?;
         Ok(Some(if value.len() < block.len() / 8 * 7 {
@@ -94,9 +96,11 @@ impl History {
         if from > &self.newest[..] {
             return Ok(Vec::new());
         }
+
         let is_after = |key: &Key| to.is_some_and(|to| &key[..] >= to);
         // The keys share one allocation.
-        let (mut keys, mut values) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut values = Vec::new();
         'scan: for segment in &self.segments[self.segment_of(from)..] {
             for number in segment.block_of(from)..segment.blocks.len() {
                 if budget.is_spent() || is_after(&segment.blocks[number].first) {
@@ -114,6 +118,7 @@ impl History {
                 }
             }
         }
+
         let mut keys = Bytes::from(keys);
         let pairs = values
             .into_iter()
@@ -134,12 +139,14 @@ impl History {
             let next = self.segments[at].blocks.get(block + 1);
             let next = next.or_else(|| Some(&self.segments.get(at + 1)?.blocks[0]));
             let count = keys.partition_point(|key| next.is_none_or(|next| *key < next.first));
+
             match Arc::make_mut(&mut self.segments[at]).delete(block, &keys[..count]) {
                 Err(fault) if fault.is_damage() => damage = Some(fault),
                 deleted => deleted?,
             }
             keys = &keys[count..];
         }
+
         self.segments.retain(|segment| !segment.is_empty());
         Ok(damage)
     }
@@ -189,10 +196,12 @@ impl History {
             None => false,
         };
         let is_intact = |at: usize| !self.segments[at].blocks.iter().any(Block::is_lost);
+
         let first = (0..self.segments.len()).find(|&at| {
             let is_due = is_due(&self.segments[at], Usage::of(&self.segments[at..=at]));
             (is_due || pays(at..at + 2) && is_intact(at + 1)) && is_intact(at)
         })?;
+
         let (mut start, mut end) = (first, first + 1);
         while start > 0 && pays(start - 1..end) && is_intact(start - 1) {
             start -= 1;

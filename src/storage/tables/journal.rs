@@ -37,7 +37,8 @@ pub(super) fn encode(out: &mut Vec<u8>, table: u8, key: &[u8], value: Option<&[u
 
 /// Returns the header of a commit that follows a journal with this `checksum`.
 fn header(checksum: u32, changes: &[u8]) -> Vec<u8> {
-    let (mut key, mut header) = (Vec::new(), Vec::new());
+    let mut key = Vec::new();
+    let mut header = Vec::new();
     key.put_u64_le(changes.len() as u64);
     key.put_u32_le(crc32c_append(checksum, changes));
     encode(&mut header, HEADERS, &key, None);
@@ -46,7 +47,8 @@ fn header(checksum: u32, changes: &[u8]) -> Vec<u8> {
 
 /// Returns the first commits of a journal, as long as each is intact in one of its `copies`.
 pub(super) fn intact_start(copies: &[Vec<u8>]) -> Vec<u8> {
-    let (mut journal, mut checksum) = (Vec::new(), 0);
+    let mut journal = Vec::new();
+    let mut checksum = 0;
     while let Some(commit) = copies.iter().find_map(|copy| {
         let rest = copy.get(journal.len()..)?;
         let Change { mut place, end, .. } = parse(rest, 0)?;
@@ -69,12 +71,16 @@ struct Change<'a> {
 
 fn parse(journal: &[u8], at: usize) -> Option<Change<'_>> {
     let (mut head, rest) = journal[at..].split_at_checked(9)?;
-    let (table, key, value) = (head.get_u8(), head.get_u32_le(), head.get_u32_le());
-    let (key, rest) = rest.split_at_checked(key as usize)?;
-    let value = match value {
+    let table = head.get_u8();
+    let key_length = head.get_u32_le();
+    let value_length = head.get_u32_le();
+
+    let (key, rest) = rest.split_at_checked(key_length as usize)?;
+    let value = match value_length {
         DELETED => None,
         length => Some(rest.get(..length as usize)?),
     };
+
     Some(Change {
         place: (table, key),
         value,
@@ -97,11 +103,14 @@ pub(super) struct Rows {
 impl Rows {
     /// Returns `None` if the journal is malformed.
     pub(super) fn new(journal: Vec<u8>) -> Option<Rows> {
-        let (mut sorted, mut at) = (Vec::new(), 0);
+        let mut sorted = Vec::new();
+        let mut at = 0;
         while at < journal.len() {
             sorted.push(at);
             at = parse(&journal, at)?.end;
         }
+
+        // The newest change of each key sorts first, so that is the one that remains.
         sorted.sort_by_key(|&at| (change(&journal, at).place, std::cmp::Reverse(at)));
         sorted.dedup_by_key(|at| change(&journal, *at).place);
         sorted.retain(|&at| change(&journal, at).value.is_some());
@@ -162,11 +171,13 @@ impl Journal {
         if let Some(rows) = self.rows.get() {
             return Ok(rows);
         }
+
         let mut bytes = vec![0; self.length as usize];
         let read = self.files[0].read_at(&mut bytes, 0)?;
         if read < bytes.len() || crc32c(&bytes) != self.checksum {
             return Err(damaged(&self.path, "it does not match its checksum"));
         }
+
         let rows = Rows::new(bytes).ok_or_else(|| damaged(&self.path, "it is malformed"))?;
         Ok(self.rows.get_or_init(|| rows))
     }
@@ -174,7 +185,8 @@ impl Journal {
     /// Durably appends encoded changes, and returns the longer journal.
     pub(super) fn append(&self, mut changes: Vec<u8>) -> Result<Journal> {
         changes.splice(..0, header(self.checksum, &changes));
-        let ([file, spare], mut length) = (&self.files, self.length);
+        let [file, spare] = &self.files;
+        let mut length = self.length;
         for piece in changes.chunks(STEP_BYTES as usize) {
             file.write_at(piece, length)?;
             file.sync()?;
@@ -184,8 +196,10 @@ impl Journal {
             }
             length += piece.len() as u64;
         }
+
         let checksum = crc32c_append(self.checksum, &changes);
-        let (path, files) = (self.path.clone(), self.files.clone());
+        let path = self.path.clone();
+        let files = self.files.clone();
         Ok(Journal::new(self.number, path, files, length, checksum))
     }
 }

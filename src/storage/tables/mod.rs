@@ -136,7 +136,8 @@ impl Tables {
 
     pub(crate) fn without_log(disk: Arc<dyn Disk>, dir: &Path) -> Result<Tables> {
         // The writer learns of a failure from its next flush.
-        let (durable, fatal) = (Box::new(|| u64::MAX), Box::new(|_| {}));
+        let durable = Box::new(|| u64::MAX);
+        let fatal = Box::new(|_| {});
         Tables::open(disk, dir, Options::default(), durable, fatal)
     }
 
@@ -169,6 +170,7 @@ impl Tables {
             wake: Condvar::new(),
             worker: Worker::default(),
         });
+
         let for_thread = shared.clone();
         let started = shared.worker.start("tables", move || for_thread.run());
         started.map_err(|error| Fault::io("start the storage thread for", dir, error))?;
@@ -181,10 +183,12 @@ impl Tables {
         if batch.is_empty() {
             return;
         }
+
         if !self.has_capacity() {
             // A failure is reported through `fatal`, and by every later flush.
             self.flush().ok();
         }
+
         let shared = &self.shared;
         let (before, after) = {
             let active = &mut shared.contents.write().active;
@@ -193,6 +197,7 @@ impl Tables {
             shared.waiting_bytes.store(active.bytes, Ordering::Relaxed);
             (before, active.bytes)
         };
+
         if before < shared.options.bytes && after >= shared.options.bytes {
             shared.schedule(Duration::ZERO);
         } else if before == 0 {
@@ -283,6 +288,7 @@ impl Tables {
         let shared = &self.shared;
         let batches = shared.contents.read().active.batches;
         let is_done = || shared.contents.read().stored_batches >= batches;
+
         while !is_done() {
             if shared.with_files(|files| Ok(is_done() || shared.commit(files)?))? {
                 continue;
@@ -334,6 +340,7 @@ impl Tables {
         shared.with_files(|files| {
             let (disk, dir, replaced) = ready.install()?;
             *files = Files::open(disk, &dir, shared.options.min_file_bytes)?;
+
             let mut contents = shared.contents.write();
             let batches = contents.active.batches;
             *contents = Contents {
@@ -381,6 +388,7 @@ impl Tables {
             }
             contents.stored.clone()
         };
+
         self.report(match table {
             Table::Revisions => stored.history.get(key, last),
             _ => stored.get(table, key),
@@ -417,7 +425,8 @@ impl View for Tables {
     }
 
     fn unverified_record(&self, from: &[u8]) -> Result<Option<Pair>> {
-        let (history, one) = (&self.stored().history, Budget { pairs: 1, bytes: 1 });
+        let history = &self.stored().history;
+        let one = Budget { pairs: 1, bytes: 1 };
         let found = history.scan(from, None, one, |_, block, entry| {
             Ok(block.slice(entry.value.clone()))
         });
@@ -450,6 +459,7 @@ impl View for Tables {
             if buffered.len() > budget.pairs {
                 next = buffered.pop().map(|(key, _)| key);
             }
+
             // Read additional pairs from the files, because each buffered deletion can hide one of them.
             let hidden = buffered.iter().filter(|(_, value)| value.is_none()).count();
             let wanted = Budget {
@@ -463,6 +473,7 @@ impl View for Tables {
                 buffered.retain(|(key, _)| *key < after);
                 next = Some(after.into());
             }
+
             overlay(buffered, pairs, &mut budget, &mut found);
         }
         Ok(found)
@@ -476,10 +487,12 @@ impl Shared {
         if let Some(fault) = self.ended.get() {
             return Err(fault.clone());
         }
+
         let files = guard.as_mut().expect("they are open until the tables end");
         self.progress.fetch_add(1, Ordering::Relaxed);
         let result = work(files);
         self.progress.fetch_add(1, Ordering::Relaxed);
+
         if let Some(damage) = files.damage.take() {
             self.note_damage(&damage);
         }
@@ -495,6 +508,7 @@ impl Shared {
                 self.end(fault.clone());
             }
         }
+
         // A defragmentation takes the lock again at once, and must not keep a flush waiting.
         MutexGuard::unlock_fair(guard);
         result
@@ -509,12 +523,15 @@ impl Shared {
         if (self.durable)() < generation.applied {
             return Ok(false);
         }
+
         let timer = metrics::BACKEND_COMMIT.start_timer();
         files.write(&generation)?;
         timer.observe_duration();
+
         let mut contents = self.contents.write();
         let _old = std::mem::replace(&mut contents.stored, files.stored.clone());
-        (contents.frozen, contents.stored_batches) = (None, generation.batches);
+        contents.frozen = None;
+        contents.stored_batches = generation.batches;
         drop(contents);
         Ok(true)
     }
@@ -555,7 +572,9 @@ impl Shared {
                 }
             });
         }
-        let (mut due, at) = (self.due.lock(), Instant::now() + delay);
+
+        let mut due = self.due.lock();
+        let at = Instant::now() + delay;
         if due.is_none_or(|due| at < due) {
             *due = Some(at);
             self.wake.notify_one();
@@ -582,6 +601,7 @@ impl Shared {
         let is_unfinished = self.with_files(|files| {
             Ok(!self.commit(files)? || files.rewrite(Rewrite::HalfDead)?.unwrap_or(false))
         });
+
         // The active generation may have asked for this step, which has committed an older one.
         let waiting = self.waiting_bytes.load(Ordering::Relaxed);
         match is_unfinished {
@@ -618,6 +638,7 @@ fn overlay(buffered: Vec<Change>, stored: Vec<Pair>, budget: &mut Budget, merged
     merged.reserve(budget.pairs.min(buffered.len() + stored.len()));
     let mut buffered = buffered.into_iter().peekable();
     let mut stored = stored.into_iter().peekable();
+
     while !budget.is_spent() {
         let take_buffered = match (buffered.peek(), stored.peek()) {
             (Some((own, _)), Some((other, _))) => {
@@ -631,6 +652,7 @@ fn overlay(buffered: Vec<Change>, stored: Vec<Pair>, budget: &mut Budget, merged
             (None, Some(_)) => false,
             (None, None) => break,
         };
+
         let next = if take_buffered {
             buffered.next().and_then(|(key, value)| Some((key, value?)))
         } else {

@@ -44,7 +44,8 @@ impl Remains {
         format::check_text(&db, &String::from_utf8_lossy(&stated))?;
 
         let mut journals = files_of(&db, &[JOURNAL, SPARE])?;
-        let (mut rows, mut is_journal_whole) = (Rows::default(), false);
+        let mut rows = Rows::default();
+        let mut is_journal_whole = false;
         // A crash can leave a new journal without its first commit.
         while let Some(path) = journals.pop() {
             let read = |kind| read_remains(&path.with_extension(kind));
@@ -52,10 +53,12 @@ impl Remains {
             let intact = intact_start(&copies);
             let length = intact.len();
             if let Some(found) = Rows::new(intact).filter(|_| length > 0) {
-                (rows, is_journal_whole) = (found, copies.iter().all(|copy| copy.len() <= length));
+                rows = found;
+                is_journal_whole = copies.iter().all(|copy| copy.len() <= length);
                 break;
             }
         }
+
         Ok(Remains {
             db,
             rows,
@@ -84,6 +87,7 @@ impl Remains {
     pub fn listed_records(&self, visit: Visit<'_>) -> Result<()> {
         let mut segments = Vec::from_iter(decode_blocks(&self.rows));
         segments.sort_by_key(|(_, blocks)| blocks.first().map(|block| block.first));
+
         for (number, blocks) in segments {
             let mut file = read_remains(&path_of(&self.db, number, SEGMENT))?;
             for block in blocks {
@@ -109,6 +113,7 @@ impl Remains {
             let first = entries(&read_remains(&path)?, 1)[0].key;
             files.insert((first, files.len()), path);
         }
+
         for path in files.values() {
             let mut rest = &read_remains(path)?[..];
             while let Some(count) = verified_count(rest) {
@@ -144,7 +149,8 @@ fn with_corrected_directory(block: &mut [u8]) -> &[u8] {
 
 /// Visits the records that have a bit in `live`. Returns the end of the last one.
 fn visit_block(block: &[u8], live: u64, visit: Visit<'_>) -> Result<usize> {
-    let (count, mut end) = (verified_count(block), 0);
+    let count = verified_count(block);
+    let mut end = 0;
     for entry in entries(block, live) {
         end = entry.value.end;
         let value = Bytes::copy_from_slice(block.get(entry.value.clone()).unwrap_or_default());

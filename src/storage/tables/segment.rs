@@ -143,10 +143,12 @@ impl Segment {
         if live == 0 {
             return Ok(Default::default());
         }
+
         let next = self.blocks.get(block + 1);
         let length = (next.map_or(self.length, |next| next.offset) - offset) as usize;
         let mut bytes = vec![0; limit.min(length)];
         let is_whole = self.file.read_at(&mut bytes, offset.into())? == bytes.len();
+
         let entries = entries(&bytes, live);
         let fits = |entry: &Entry| (entry.value.start..=length).contains(&entry.value.end);
         // The bit of a lost block is beyond any count.
@@ -154,6 +156,7 @@ impl Segment {
         if is_whole && has_all && entries.iter().all(fits) {
             return Ok((bytes.into(), entries));
         }
+
         let revision = first.as_slice().get_u64();
         let reason = format!(
             "the block with the records from revision {revision} on does not match its checksum"
@@ -171,8 +174,10 @@ impl Segment {
         if entry.is_intact(block) {
             return Ok(block.slice(entry.value.clone()));
         }
+
         let mut key = &entry.key[..];
-        let (main, sub) = (key.get_u64(), key.get_u32());
+        let main = key.get_u64();
+        let sub = key.get_u32();
         let reason = format!("the record of revision {main}.{sub} does not match its checksum");
         Err(damaged(&self.path, reason))
     }
@@ -224,12 +229,12 @@ pub(super) fn entries(mut block: &[u8], live: u64) -> Vec<Entry> {
     let mut end = DIRECTORY_BYTES + block.try_get_u32_le().unwrap_or(0) as usize * ENTRY_BYTES;
     let mut listed = block.chunks_exact(ENTRY_BYTES);
     let mut entries = Vec::with_capacity(live.count_ones() as usize);
-    for bit in (0..BLOCK_RECORDS)
-        .map(|number| 1 << number)
-        .take_while(|bit| *bit <= live)
-    {
+
+    let bits = (0..BLOCK_RECORDS).map(|number| 1 << number);
+    for bit in bits.take_while(|bit| *bit <= live) {
         let mut entry = listed.next().unwrap_or(&[0; ENTRY_BYTES]);
-        let (key, start) = (take_key(&mut entry), end);
+        let key = take_key(&mut entry);
+        let start = end;
         end = entry.get_u32_le() as usize;
         if live & bit != 0 {
             entries.push(Entry {
@@ -284,8 +289,10 @@ impl<'a> Appender<'a> {
         if self.records.len() == BLOCK_RECORDS || self.block_bytes + bytes > BLOCK_BYTES {
             self.end_block();
         }
+
         self.records.push((key, value, checksum));
         self.block_bytes += bytes;
+
         if self.unwritten.len() >= WRITE_BYTES {
             self.write()?;
             if u64::from(self.segment.length - self.synced) >= STEP_BYTES {
@@ -300,8 +307,12 @@ impl<'a> Appender<'a> {
         let Some(&(first, ..)) = self.records.first() else {
             return;
         };
-        let (out, offset) = (&mut self.unwritten, self.segment.length);
-        let (start, count) = (out.len(), self.records.len());
+
+        let out = &mut self.unwritten;
+        let offset = self.segment.length;
+        let start = out.len();
+        let count = self.records.len();
+
         out.put_u32_le(count as u32);
         let mut end = DIRECTORY_BYTES + count * ENTRY_BYTES;
         for (key, value, checksum) in &self.records {
@@ -311,9 +322,11 @@ impl<'a> Appender<'a> {
             out.put_u32_le(*checksum);
         }
         out.put_u32_le(crc32c(&out[start..]));
+
         for (_, value, _) in self.records.drain(..) {
             out.put_slice(&value);
         }
+
         self.segment.blocks.push(Block {
             first,
             offset,

@@ -85,11 +85,14 @@ pub type Replaced = TempPath;
 impl Ready {
     /// Moves the new files into the data directory. Returns where they are now, and the old files.
     pub(crate) fn install(self) -> Result<(Arc<dyn Disk>, PathBuf, Replaced)> {
-        let (disk, ready) = (self.staging.disk.clone(), self.dir.join(READY));
+        let disk = self.staging.disk.clone();
+        let ready = self.dir.join(READY);
         remove_if_there(&*disk, &ready)?;
+
         // This is the commit point. From now on, the next start uses the new tables.
         disk.rename(&self.staging.path, &ready)?;
         disk.sync_dir(&self.dir)?;
+
         let replaced = TempPath::new(disk.clone(), &self.dir);
         disk.rename(&self.dir.join(DB), &replaced.path)?;
         move_ready_files(&*disk, &self.dir)?;
@@ -123,12 +126,14 @@ fn move_ready_files(disk: &dyn Disk, dir: &Path) -> Result<bool> {
         Err(fault) if is_missing(&fault) => return Ok(false),
         files => files?,
     };
+
     if files.contains(&ready.join(DB)) {
         // Delete the index checkpoint, because it describes the old records.
         checkpoint::discard(disk, dir)?;
         remove_if_there(disk, &dir.join(DB))?;
         disk.rename(&ready.join(DB), &dir.join(DB))?;
     }
+
     disk.sync_dir(&ready)?;
     disk.sync_dir(dir)?;
     Ok(true)

@@ -53,6 +53,7 @@ impl State {
                 }
             }
         }
+
         if index(self.last) < index(self.purged) {
             self.last = self.purged;
         }
@@ -159,6 +160,7 @@ impl Index {
             self.first + self.slots.len() as u64,
             "gap in the log"
         );
+
         self.slots.push_back(slot);
         let file = self.files.back_mut().expect("the log has a segment");
         file.highest = file.highest.max(Some(index));
@@ -188,7 +190,9 @@ impl Index {
         let at = range.start.checked_sub(self.first)? as usize;
         let segment = self.slots.get(at)?.segment;
         let count = range.end.saturating_sub(range.start) as usize;
-        let (mut slots, mut bytes) = (Vec::new(), 0);
+
+        let mut slots = Vec::new();
+        let mut bytes = 0;
         for slot in self.slots.range(at..).take(count) {
             let fits = bytes + slot.bytes() <= max_bytes || (at_least_one && slots.is_empty());
             if slot.segment != segment || !fits {
@@ -197,6 +201,7 @@ impl Index {
             slots.push(*slot);
             bytes += slot.bytes();
         }
+
         let file = self.file(segment)?;
         (!slots.is_empty()).then(|| Run {
             path: file.path.clone(),
@@ -221,6 +226,7 @@ impl Run {
         let mut bytes = vec![0; end - start];
         let found = file.read_at(&mut bytes, start as u64)?;
         bytes.truncate(found);
+
         self.slots
             .iter()
             .map(|slot| {
@@ -287,7 +293,8 @@ impl Published {
 
     pub(super) fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>> {
         let mut entries = Vec::new();
-        let (mut next, mut left) = (range.start, max_bytes);
+        let mut next = range.start;
+        let mut left = max_bytes;
         while next < range.end {
             let index = self.index.read();
             let run = index.run(&(next..range.end), left, entries.is_empty());
@@ -295,6 +302,7 @@ impl Published {
             let Some(run) = run else {
                 break;
             };
+
             match run.read(&*self.disk) {
                 Ok(found) => entries.extend(found),
                 // The segment was purged during the read, so its file is removed or reused.
@@ -303,6 +311,7 @@ impl Published {
                 }
                 Err(fault) => return Err(fault),
             }
+
             next += run.slots.len() as u64;
             left = left.saturating_sub(run.bytes);
         }

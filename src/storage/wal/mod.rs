@@ -113,6 +113,7 @@ pub fn owner(disk: &dyn Disk, dir: &Path) -> Option<Owner> {
         .iter()
         .filter(|path| parse_name(path).is_some())
         .collect();
+
     segments.iter().find_map(|path| {
         let file = disk.open(path, false).ok()?;
         let (header, _) = Header::read(&*file, path).ok()?;
@@ -120,6 +121,7 @@ pub fn owner(disk: &dyn Disk, dir: &Path) -> Option<Owner> {
             1 => recover::read_state(disk, path).ok(),
             _ => None,
         };
+
         let empty = state.filter(|state| state.last.is_none());
         Some(Owner {
             cluster_id: header.cluster_id,

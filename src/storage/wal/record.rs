@@ -87,6 +87,7 @@ impl Record {
             let (index, term) = two(payload)?;
             (payload.len() == POSITION).then_some(Position { term, index })
         };
+
         Some(match kind {
             ENTRY => {
                 let (index, term) = two(&payload)?;
@@ -181,8 +182,10 @@ impl Group {
 
     /// Adds a frame and returns its location.
     pub(crate) fn push(&mut self, record: &Record) -> Location {
-        let ((position, bytes), len) = (record.payload(), record.payload_len());
+        let (position, bytes) = record.payload();
+        let len = record.payload_len();
         let Position { term, index } = position.unwrap_or_default();
+
         // Each call of the checksum has a fixed cost, so the short parts share one.
         let mut start = [0; 8 + POSITION];
         start[..4].copy_from_slice(&(len as u32).to_le_bytes());
@@ -192,6 +195,7 @@ impl Group {
         let start = &start[..8 + len - bytes.len()];
         let crc = crc32c::crc32c_append(self.chain, start);
         let crc = crc32c::crc32c_append(crc, bytes);
+
         let mut head = [0; HEAD];
         head[..8].copy_from_slice(&start[..8]);
         head[8..].copy_from_slice(&crc.to_le_bytes());
@@ -201,6 +205,7 @@ impl Group {
             len: len as u32,
             chain: self.chain,
         };
+
         self.put(&head);
         self.put(&start[8..]);
         self.put(bytes);
@@ -282,6 +287,7 @@ pub(crate) fn classify(sector: &[u8], index: u64) -> Sector {
     if sector.len() < SECTOR {
         return Sector::Corrupt;
     }
+
     let group = trailer_group(sector);
     if sector_crc(sector, index, group) == trailer_crc(sector) {
         Sector::Written {
@@ -359,11 +365,13 @@ impl Iterator for Frames {
         if rest.iter().take(HEAD).all(|byte| *byte == 0) {
             return None;
         }
+
         let location = Location {
             offset: self.offset(),
             len: rest.first_chunk().map_or(0, |len| u32::from_le_bytes(*len)),
             chain: self.chain,
         };
+
         let decoded = decode_frame(&self.body.slice(self.at..), location.chain);
         Some(decoded.map(|(record, chain)| {
             self.at += frame_len(location.len as usize);
@@ -390,11 +398,13 @@ pub(crate) fn decode_frame(bytes: &Bytes, chain: u32) -> Result<(Record, u32), B
     if bytes.len() < frame_len(len) {
         return Err(BadFrame::Damaged);
     }
+
     let payload = bytes.slice(HEAD..HEAD + len);
     let found = crc32c::crc32c_append(chain, &head[..8]);
     if crc32c::crc32c_append(found, &payload) != crc {
         return Err(BadFrame::Damaged);
     }
+
     if head[5..8] != [0; 3] {
         return Err(BadFrame::Newer);
     }

@@ -78,6 +78,7 @@ impl Listing {
                 }
             }
         }
+
         listing.segments.sort_by_key(|path| parse_name(path));
         Ok(listing)
     }
@@ -96,6 +97,7 @@ impl Listing {
             let stale = stale_front(&files);
             let stale: Vec<_> = files.drain(..stale).collect();
             let (found, end) = replay(disk, &files, options)?;
+
             repair_tail(&*found.active.file, &end, options)?;
             if !options.no_sync {
                 // Sync the earlier segments too, because the previous process may have run with `no_sync`.
@@ -103,11 +105,13 @@ impl Listing {
                     disk.open(&before.path, false)?.sync()?;
                 }
             }
+
             for file in stale {
                 disk.remove(&file.path)?;
             }
             Some(found)
         };
+
         for path in &self.leftovers {
             disk.remove(path)?;
         }
@@ -151,6 +155,7 @@ pub(crate) fn read_records(
         last: segment.header.last,
         ..State::default()
     };
+
     scan(disk, &segment, None, &mut |record, _| {
         state.note(&record);
         visit(record);
@@ -202,6 +207,7 @@ fn repair_tail(file: &dyn File, end: &End, options: &Options) -> Result<()> {
     if options.no_sync {
         return Ok(());
     }
+
     let mut group = vec![0; (end.offset - end.last) as usize];
     let read = file.read_at(&mut group, end.last)?;
     file.write_at(&group[..read], end.last)?;
@@ -213,6 +219,7 @@ fn replay(disk: &dyn Disk, files: &[Segment], options: &Options) -> Result<(Foun
     let mut replay = Replay::default();
     replay.state.last = files[0].header.last;
     let mut end = End::default();
+
     for (i, segment) in files.iter().enumerate() {
         let header = &segment.header;
         let follows = i == 0 || (end.group + 1, end.chain) == (header.group, header.previous_chain);
@@ -220,7 +227,9 @@ fn replay(disk: &dyn Disk, files: &[Segment], options: &Options) -> Result<(Foun
             let reason = "the header does not match the end of the previous segment";
             return Err(damaged(&segment.path, 0, reason));
         }
-        let (sequence, bytes) = (header.sequence, options.segment_bytes);
+
+        let sequence = header.sequence;
+        let bytes = options.segment_bytes;
         replay.index.add_file(sequence, &segment.path, bytes);
         let successor = files.get(i + 1).map(|next| &next.header);
         end = scan(disk, segment, successor, &mut |record, location| {
@@ -273,6 +282,7 @@ impl Replay {
             let slot = Slot::new(file.sequence, location);
             self.index.push(entry.index, slot);
         }
+
         self.state.note(&record);
         self.index.follow(&record);
         Ok(())
@@ -283,6 +293,7 @@ impl Replay {
         let Some(last) = self.state.last else {
             return Ok(());
         };
+
         let have_from = if self.index.slots.is_empty() {
             last.index + 1
         } else {
@@ -293,6 +304,7 @@ impl Replay {
             (None, Some(_)) => 0,
             (None, None) => have_from,
         };
+
         if have_from <= need_from {
             return Ok(());
         }
@@ -334,21 +346,25 @@ fn scan(
         chain: segment.seed,
         ..End::default()
     };
+
     while successor.is_none_or(|next| end.group + 1 < next.group) {
         let Some(sectors) = whole_group(&mut window, end.offset, end.group + 1)? else {
             break;
         };
+
         let mut frames = Frames::new(strip(sectors, end.offset), end.offset, end.chain);
         while let Some(frame) = frames.next() {
             let (record, location) =
                 frame.map_err(|bad| unreadable(&segment.path, frames.offset(), bad))?;
             visit(record, location)?;
         }
+
         end.last = end.offset;
         end.offset += sectors.len() as u64;
         end.group += 1;
         end.chain = frames.chain;
     }
+
     match successor {
         Some(next) if end.group + 1 < next.group => Err(first_bad(segment, &mut window, &end)?),
         Some(_) => Ok(end),
@@ -378,6 +394,7 @@ fn whole_group<'a>(
         Sector::Written { group, following } if group == number => following,
         _ => return Ok(None),
     };
+
     let sectors = window.get(offset, (following as usize + 1) * SECTOR)?;
     let mut left = u64::from(following) + 1;
     for (i, sector) in sectors.chunks(SECTOR).enumerate() {
@@ -398,6 +415,7 @@ fn whole_group<'a>(
 fn tail(segment: &Segment, window: &mut Window<'_>, mut end: End) -> Result<End> {
     let expected = end.group + 1;
     let mut at = end.offset;
+
     while at < window.len {
         let sector = window.get(at, SECTOR)?;
         let index = at / SECTOR as u64;
@@ -468,6 +486,7 @@ impl<'a> Window<'a> {
             self.bytes.truncate(found);
             self.start = offset;
         }
+
         let from = (offset - self.start) as usize;
         let to = (from + wanted).min(self.bytes.len());
         Ok(&self.bytes[from..to])

@@ -15,15 +15,14 @@ use crate::disk::{Disk, RealDisk, read_remains};
 /// Returns the entries from the index `first` on, up to any damage. Also returns true if the log is known to end there.
 /// Each segment is copied to the directory `scratch` for a moment.
 pub fn salvage(dir: &Path, first: u64, scratch: &Path) -> Result<(Vec<Entry>, bool)> {
-    let (mut entries, mut is_whole) = (Vec::<Entry>::new(), false);
-    for path in RealDisk
-        .list(dir)?
-        .iter()
-        .filter(|path| parse_name(path).is_some())
-    {
+    let mut entries = Vec::<Entry>::new();
+    let mut is_whole = false;
+    let paths = RealDisk.list(dir)?;
+    for path in paths.iter().filter(|path| parse_name(path).is_some()) {
         let copy = scratch.join(path.file_name().unwrap_or_default());
         let written = fs::write(&copy, corrected(read_remains(path)?));
         written.map_err(|error| Fault::io("write", &copy, error))?;
+
         let state = recover::read_records(&RealDisk, &copy, &mut |record| match record {
             Record::Entry(entry) if entry.index == first + entries.len() as u64 => {
                 entries.push(entry)
@@ -34,10 +33,12 @@ pub fn salvage(dir: &Path, first: u64, scratch: &Path) -> Result<(Vec<Entry>, bo
             _ => {}
         });
         RealDisk.remove(&copy)?;
+
         if let Err(Fault::Unsupported(text)) = state {
             let text = text.replace(&*copy.to_string_lossy(), &path.to_string_lossy());
             return Err(Fault::Unsupported(text));
         }
+
         let last = (first + entries.len() as u64).checked_sub(1);
         is_whole = state.is_ok_and(|state| state.last.map(|last| last.index) == last);
     }

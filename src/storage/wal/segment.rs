@@ -84,11 +84,13 @@ impl Header {
             last.term,
             last.index,
         ];
+
         sector[..8].copy_from_slice(MAGIC);
         sector[8..12].copy_from_slice(&VERSION.to_le_bytes());
         for (i, number) in numbers.iter().enumerate() {
             sector[16 + i * 8..24 + i * 8].copy_from_slice(&number.to_le_bytes());
         }
+
         seal_sector(&mut sector, 0, self.group, 0);
         (sector, seed(&sector))
     }
@@ -101,6 +103,7 @@ impl Header {
         if class == Sector::Blank {
             return Err(damaged(path, 0, "the header is blank"));
         }
+
         let ours = sector.starts_with(MAGIC);
         if !ours && (is_etcds(&sector) || parse_name(path).is_none()) {
             return Err(Fault::Unsupported(format!(
@@ -108,6 +111,7 @@ impl Header {
                 path.display()
             )));
         }
+
         let Sector::Written { group, .. } = class else {
             return Err(damaged(path, 0, "crc mismatch in the header"));
         };
@@ -118,6 +122,7 @@ impl Header {
                 "the header belongs to another type of file",
             ));
         }
+
         let version = u32::from_le_bytes([sector[8], sector[9], sector[10], sector[11]]);
         if version > VERSION {
             return Err(Fault::Unsupported(format!(
@@ -125,6 +130,7 @@ impl Header {
                 path.display()
             )));
         }
+
         let header = Header::decode(&sector, group);
         let named = parse_name(path);
         if named.is_some_and(|named| named != (header.sequence, header.first_index)) {
@@ -210,6 +216,7 @@ impl Active {
             group: header.group,
             chain: seed,
         };
+
         if !state.is_empty() {
             let mut group = Group::new();
             group.begin(active.end, seed);
@@ -223,10 +230,12 @@ impl Active {
         }
         active.end = bytes.len() as u64;
         active.start = active.end;
+
         active.file.write_at(&bytes, 0)?;
         spares.sync(&*active.file)?;
         spares.disk.rename(&tmp, &active.path)?;
         spares.sync_dir()?;
+
         // Reopen the file, so that later error messages contain its new name.
         active.file = spares.disk.open(&active.path, false)?;
         Ok(active)
@@ -273,6 +282,7 @@ impl Spares {
             let file = self.disk.open(&path, false)?;
             return Ok((path, file, self.segment_bytes));
         }
+
         let path = self.dir.join("0.tmp");
         let file = self.disk.open(&path, true)?;
         match file.allocate(self.segment_bytes) {
@@ -305,6 +315,7 @@ impl Spares {
                 None => self.disk.remove(path)?,
             }
         }
+
         if self.wanted() < wanted {
             self.sync_dir()?;
         }

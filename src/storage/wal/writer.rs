@@ -44,9 +44,11 @@ impl Wal {
             "segment size {}",
             options.segment_bytes
         );
+
         disk.create_dir(dir)?;
         let lock = disk.lock(dir)?;
         let (writer, recovered) = Writer::open(disk, dir, options)?;
+
         let shared = Arc::new(Shared {
             published: writer.published().clone(),
             queue: Mutex::new(Queue {
@@ -61,9 +63,11 @@ impl Wal {
             worker: Worker::default(),
             fatal,
         });
+
         let for_worker = shared.clone();
         let started = shared.worker.start("wal", move || for_worker.run());
         started.map_err(|error| Fault::io("start the write-ahead log thread for", dir, error))?;
+
         let wal = Wal {
             shared,
             lock: Mutex::new(Some(lock)),
@@ -79,11 +83,13 @@ impl Wal {
             .map(|entry| entry.data.len() + RECORD_BYTES)
             .sum();
         let mut queue = self.shared.reserve(bytes);
+
         for entry in &entries {
             let expected = queue.next.unwrap_or(entry.index);
             assert_eq!(entry.index, expected, "gap in the log");
             queue.next = Some(entry.index + 1);
         }
+
         let records = entries.into_iter().map(Record::Entry).collect();
         let done = Some(done);
         self.shared.submit(queue, Request { records, done });
@@ -114,9 +120,11 @@ impl Wal {
         if next.is_some() && next >= queue.next {
             return;
         }
+
         queue.next = next;
         let kept = next.map_or(0, |next| next - 1);
         self.shared.published.cut(kept);
+
         let request = Request::without_callback(Record::Truncate(last));
         self.shared.submit(queue, request);
     }
@@ -128,6 +136,7 @@ impl Wal {
         let after = upto.index + 1;
         queue.after_purge = queue.after_purge.max(Some(after));
         queue.next = queue.next.max(Some(after));
+
         let request = Request::without_callback(Record::Purge(upto));
         self.shared.submit(queue, request);
     }
@@ -177,6 +186,7 @@ impl Wal {
         if std::mem::replace(&mut self.shared.queue.lock().closing, true) {
             return Ok(());
         }
+
         self.shared.work.notify_all();
         let joined = self.shared.worker.finish(|| self.shared.write_queued());
         let failed = self.shared.queue.lock().failed.clone();
@@ -187,6 +197,7 @@ impl Wal {
             ))),
             (Err(_), _) => Err(Fault::Stopped("the write-ahead log thread panicked".into())),
         };
+
         self.shared.fail(Arc::new(Fault::Stopped(
             "the write-ahead log is closed".into(),
         )));
@@ -296,8 +307,10 @@ impl Shared {
             }
             return;
         }
+
         queue.requests.push(request);
         drop(queue);
+
         let Some(turns) = self.worker.scheduler() else {
             self.work.notify_one();
             return;
@@ -348,9 +361,11 @@ impl Shared {
     fn write(&self, queue: &mut MutexGuard<'_, Queue>, take: fn(&mut Queue) -> Vec<Request>) {
         let batch = take(queue);
         self.drained.notify_all();
+
         queue.busy = true;
         let removal = MutexGuard::unlocked(queue, || self.write_batch(batch));
         queue.busy = false;
+
         // After a failed write, remove no more segments: a removal flushes the writer, which would repeat that write.
         queue.removal = removal.filter(|_| queue.failed.is_none());
     }
@@ -365,14 +380,14 @@ impl Shared {
                 .records
                 .iter()
                 .try_for_each(|record| writer.add(record));
-            request
-                .done
-                .into_iter()
-                .for_each(|done| writer.on_durable(done));
+            if let Some(done) = request.done {
+                writer.on_durable(done);
+            }
             if written.is_err() {
                 break;
             }
         }
+
         if let Err(fault) = written.and_then(|()| writer.flush()) {
             let fault = Arc::new(fault);
             (self.fatal)(&fault);
@@ -383,6 +398,7 @@ impl Shared {
             }
             self.fail(fault);
         }
+
         writer.next_removal()
     }
 
@@ -392,6 +408,7 @@ impl Shared {
         let fault = queue.failed.get_or_insert(fault).clone();
         let waiting = queue.take();
         drop(queue);
+
         self.drained.notify_all();
         for done in waiting.into_iter().filter_map(|request| request.done) {
             done(Err(fault.clone()));
@@ -457,6 +474,7 @@ impl Writer {
             Some(found) => found,
             None => fresh(&mut spares, &options)?,
         };
+
         let recovered = Recovered {
             cluster_id: found.cluster_id,
             member_id: found.member_id,
@@ -466,6 +484,7 @@ impl Writer {
             last: found.state.last,
             repaired: found.repaired,
         };
+
         let options = Options {
             cluster_id: found.cluster_id,
             member_id: found.member_id,
@@ -485,6 +504,7 @@ impl Writer {
             removed: None,
             fill_from: 0,
         };
+
         writer.retire()?;
         Ok((writer, recovered))
     }
@@ -513,6 +533,7 @@ impl Writer {
         if !self.group.is_empty() && (self.group.len() >= GROUP_BYTES || full(self)) {
             self.flush()?;
         }
+
         if self.group.is_empty() {
             self.group.begin(self.active.end, self.active.chain);
             // A record larger than a segment gets an oversized segment of its own.
@@ -521,6 +542,7 @@ impl Writer {
                 self.group.begin(self.active.end, self.active.chain);
             }
         }
+
         let location = self.group.push(record);
         self.state.note(record);
         self.changes.push(match record {
@@ -552,6 +574,7 @@ impl Writer {
             self.changes.is_empty(),
             "records are readable before their callbacks run"
         );
+
         for done in self.waiting.drain(..) {
             done(Ok(()));
         }
@@ -564,22 +587,27 @@ impl Writer {
         let (bytes, chain) = self.group.seal(active.group + 1);
         let end = active.end + bytes.len() as u64;
         active.file.write_at(bytes, active.end)?;
+
         if bytes.len() > FILLED_GROUP {
             self.fill_from = self.counters.writes + FILLED_RUN;
         }
         let is_quiet = self.counters.writes >= self.fill_from;
-        if is_quiet && end > active.filled && end < self.options.segment_bytes {
+        let needs_zeros = end > active.filled && end < self.options.segment_bytes;
+        if is_quiet && needs_zeros {
             let upto = self.options.segment_bytes.min(end + AHEAD_BYTES);
             active.file.write_at(&vec![0; (upto - end) as usize], end)?;
             active.filled = upto;
         }
+
         self.counters.writes += 1;
         metrics::WAL_WRITE.observe(started.elapsed().as_secs_f64());
         metrics::WAL_WRITE_BYTES.add((end - active.end) as i64);
+
         if !self.options.no_sync {
             let started = Instant::now();
             active.file.sync()?;
             let took = started.elapsed();
+
             self.counters.syncs += 1;
             metrics::WAL_FSYNC.observe(took.as_secs_f64());
             if took > WARN_SYNC {
@@ -590,6 +618,7 @@ impl Writer {
                 );
             }
         }
+
         active.end = end;
         active.group += 1;
         active.chain = chain;
@@ -611,6 +640,7 @@ impl Writer {
             }
         }
         drop(index);
+
         self.published.advance(self.state.last, truncations);
     }
 
@@ -620,12 +650,14 @@ impl Writer {
         let (Some(purged), Some(pause)) = (self.state.purged, self.next_removal()) else {
             return Ok(());
         };
+
         let wanted = self.spares.wanted();
         let removes = self.removed.is_none_or(|at| at.elapsed() >= pause);
         let limit = wanted + usize::from(removes);
         if limit == 0 {
             return Ok(());
         }
+
         let dropped = droppable(&mut self.published.index.write().files, purged.index, limit);
         if dropped.len() > wanted {
             self.removed = Some(Instant::now());
@@ -636,6 +668,7 @@ impl Writer {
 
     fn roll(&mut self) -> Result<()> {
         assert!(self.changes.is_empty(), "a group never spans two segments");
+
         let header = Header {
             sequence: self.active.sequence + 1,
             first_index: next_index(&self.state),
@@ -647,6 +680,7 @@ impl Writer {
         };
         let next = Active::begin(&mut self.spares, &header, &self.state.records())?;
         let before = std::mem::replace(&mut self.active, next);
+
         let has_space = before.end + SECTOR as u64 <= self.options.segment_bytes;
         if has_space && !self.options.no_sync {
             // Mark the old segment's end with a sector whose group number follows the new segment's header. If the
@@ -656,6 +690,7 @@ impl Writer {
             seal_sector(&mut sector, before.end / SECTOR as u64, header.group + 1, 0);
             before.file.write_at(&sector, before.end)?;
         }
+
         let Active { sequence, path, .. } = &self.active;
         let mut index = self.published.index.write();
         index.add_file(*sequence, path, self.options.segment_bytes);
@@ -685,6 +720,7 @@ fn fresh(spares: &mut Spares, options: &Options) -> Result<Found> {
         previous_chain: 0,
         last: None,
     };
+
     let active = Active::begin(spares, &header, &[])?;
     let mut index = Index::default();
     index.add_file(active.sequence, &active.path, options.segment_bytes);
