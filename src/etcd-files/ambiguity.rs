@@ -41,6 +41,7 @@ pub fn check(directory: &EtcdDirectory, is_running: bool) -> Result<()> {
     if log.last_index == applied.index {
         return Ok(());
     }
+
     let committed_term = log.term_at(log.state.commit.max(applied.index))?;
     let mut trial = Trial {
         directory,
@@ -51,6 +52,7 @@ pub fn check(directory: &EtcdDirectory, is_running: bool) -> Result<()> {
         has_written: false,
         was_corrupt: (directory.known_alarms.iter()).any(|alarm| alarm.1 == AlarmType::Corrupt),
     };
+
     directory.convert_log(&mut |position, entry| {
         let is_early = entry.membership.is_some() && position.term > committed_term;
         let doubt = match entry.proposals.first() {
@@ -95,7 +97,9 @@ impl Trial<'_> {
         let (Some(header), Some(command)) = (header, command::of(proposal)) else {
             return Ok(None);
         };
-        let (who, is_3_4) = (Who::of(header), header.from_etcd_3_4);
+
+        let who = Who::of(header);
+        let is_3_4 = header.from_etcd_3_4;
         let is_before_3_6 = self.directory.database.storage_version.is_empty();
         if is_3_4 && self.may_be_stored_early(command) {
             return Ok(Some(DATABASE_IS_AHEAD));
@@ -103,6 +107,7 @@ impl Trial<'_> {
         if self.may_keep_old_permission(command) {
             return Ok(Some(GRANTS_DIFFER));
         }
+
         if !command::changes_data(command) {
             self.was_corrupt |=
                 matches!(command, Command::Alarm(request) if request.alarm() == AlarmType::Corrupt);
@@ -116,6 +121,7 @@ impl Trial<'_> {
             );
             return Ok((is_invalid && is_before_3_6).then_some(RELEASES_DIFFER));
         }
+
         let checked = self.machine.check_as_etcd(&who, command, is_3_4);
         // Before etcd 3.6, raising or clearing one type of alarm disables the other type until the next restart.
         let may_be_suspended = matches!(checked, Err(ApiError::Corrupt))
@@ -123,10 +129,11 @@ impl Trial<'_> {
         if is_before_3_6 && may_be_suspended {
             return Ok(Some(ALARMS_INTERFERE));
         }
+
         let releases_differ = match command::class(command) {
             Class::Txn(txn) => {
-                !(checked.is_ok() && self.may_use_leases(&who, txn)?)
-                    && self.old_releases_accept(&who, txn, is_3_4)
+                let new_releases_accept = checked.is_ok() && self.may_use_leases(&who, txn)?;
+                !new_releases_accept && self.old_releases_accept(&who, txn, is_3_4)
             }
             // Releases of etcd differ if root revokes a lease with a token that is older than the last change of users
             // or roles. Only newer releases accept that.
@@ -137,6 +144,7 @@ impl Trial<'_> {
             }
             Class::Put(_) | Class::Delete(_) | Class::V2(_) | Class::Other => false,
         };
+
         if checked.is_ok() {
             self.note_write(command);
         }
@@ -153,6 +161,7 @@ impl Trial<'_> {
         else {
             return false;
         };
+
         old.retain(|permission| permission.key == new.key);
         old.len() > 1
             && old
@@ -175,6 +184,7 @@ impl Trial<'_> {
 
     fn note_write(&mut self, command: &Command) {
         self.has_written = true;
+
         let puts = match command::class(command) {
             Class::Put(put) => vec![put],
             Class::Txn(txn) => puts(txn),
@@ -185,6 +195,7 @@ impl Trial<'_> {
             keys.insert(put.key.to_vec());
             self.used_leases.insert(put.lease);
         }
+
         if let Command::LeaseRevoke(request) = command {
             self.used_leases.insert(request.id);
         }
@@ -216,13 +227,15 @@ impl Trial<'_> {
         for branch in [&mut txn.success, &mut txn.failure] {
             branch.retain_mut(|op| match &mut op.request {
                 Some(Request::RequestPut(put)) => {
-                    (put.lease, put.prev_kv) = (0, false);
+                    put.lease = 0;
+                    put.prev_kv = false;
                     true
                 }
                 Some(Request::RequestTxn(_)) | None => false,
                 Some(_) => true,
             });
         }
+
         // etcd checks the token once for each key, so it accepts an outdated token in a transaction without keys.
         let is_empty = txn == TxnRequest::default();
         match self.machine.check_as_etcd(who, &Command::Txn(txn), is_3_4) {
@@ -244,8 +257,10 @@ impl Trial<'_> {
         if leases.is_empty() || self.is_root(who) {
             return Ok(true);
         }
+
         self.read_stored_keys()?;
-        let (who, auth) = (Who::user(who.name(), EVERY_REVISION), &self.machine.auth);
+        let who = Who::user(who.name(), EVERY_REVISION);
+        let auth = &self.machine.auth;
         let mut held = leases.iter().filter_map(|id| self.leased_keys.get(id));
         Ok(held.all(|keys| {
             let first_from = |from: &[u8]| {
@@ -265,6 +280,7 @@ impl Trial<'_> {
         if !std::mem::take(&mut self.lacks_stored_keys) {
             return Ok(());
         }
+
         for kv in self.directory.database.key_values() {
             let kv = kv?;
             if self.machine.lessor.exists(LeaseId(kv.lease)) {

@@ -113,20 +113,24 @@ impl Database {
             auth: AuthRecord::default(),
             small: Batch::default(),
         };
+
         // Check the versions first: a newer etcd may write buckets and keys that would look like damage.
         database.storage_version = database.version(bucket::META, key::STORAGE_VERSION)?;
         database.cluster_version = database.version(bucket::CLUSTER, key::CLUSTER_VERSION)?;
+
         let others = database.buckets.clone().into_iter();
         for (name, pairs) in others.filter(|(name, _)| name != bucket::KEY) {
             for pair in pairs {
                 let (key, value) = pair?;
                 database.add(&name, &key, value).ok_or_else(|| {
-                    let (name, key) = (name.escape_ascii(), key.escape_ascii());
+                    let name = name.escape_ascii();
+                    let key = key.escape_ascii();
                     let reason = format!("the record \"{key}\" in bucket \"{name}\" is invalid");
                     database.bolt.damaged(reason)
                 })?;
             }
         }
+
         let small = &mut database.small;
         database.auth.revision = database.auth.revision.max(1);
         auth::write_state(small, &database.auth);
@@ -134,6 +138,7 @@ impl Database {
         if let Some(revision) = database.compacted {
             compact::begin_at(small, revision);
         }
+
         let version = format!("{CLUSTER_VERSION}.0");
         database.cluster.set_version(small, &version);
         Ok(database)
@@ -178,6 +183,7 @@ impl Database {
         let Some((_, value)) = pairs.iter().find(|(key, _)| key == name) else {
             return Ok(String::new());
         };
+
         let text = value.escape_ascii().to_string();
         let mut numbers = text.split('.').map(|number| number.parse().ok());
         match numbers.next().flatten().zip(numbers.next().flatten()) {
@@ -196,6 +202,7 @@ impl Database {
         let number = || Some(u64::from_be_bytes(value[..].try_into().ok()?));
         let id = || u64::from_str_radix(str::from_utf8(key).ok()?, 16).ok();
         let is_name = |name: &[u8]| name == key && str::from_utf8(key).is_ok();
+
         match (bucket, key) {
             (bucket::META, key::CONSISTENT_INDEX) => self.applied = number()?,
             (bucket::META, key::SCHEDULED_COMPACTION | key::FINISHED_COMPACTION) => {
@@ -266,10 +273,14 @@ impl Database {
         keep: &mut dyn FnMut(Batch, f64) -> std::result::Result<(), E>,
     ) -> std::result::Result<Contents, E> {
         keep(self.small.clone(), 0.0)?;
+
         let mut history = History::new(self.compacted.unwrap_or_default());
         let encoder = Encoder::new(&Origin::default());
         let mut contents = Contents::default();
-        let (mut hash, mut batch, mut kept) = (0, Batch::default(), 0);
+        let mut hash = 0;
+        let mut batch = Batch::default();
+        let mut kept = 0;
+
         for (name, mut pairs) in self.buckets.clone() {
             hash = crc32c::crc32c_append(hash, &name);
             while let Some((key, value)) = pairs.next().transpose()? {
@@ -277,6 +288,7 @@ impl Database {
                 if name != bucket::KEY {
                     continue;
                 }
+
                 contents.last_change = RevisionKey::decode(&key).map_or(0, |at| at.main);
                 let change = Change::parse(&self.bolt, &key, &value)?;
                 let Some(change) = change else {
@@ -288,6 +300,7 @@ impl Database {
                 history
                     .add(&change)
                     .map_err(|reason| self.bolt.damaged(reason))?;
+
                 let (key, record) = change.record(&encoder);
                 contents.records += 1;
                 contents.bytes += (key.len() + record.len()) as u64;
@@ -299,6 +312,7 @@ impl Database {
             }
         }
         keep(batch, 1.0)?;
+
         contents.status = Status {
             hash,
             revision: history.revision(),
@@ -364,6 +378,7 @@ impl Change {
         if value.is_empty() && !at.tombstone {
             return Ok(None);
         }
+
         let kv = exactly::<KeyValue>(value).ok_or_else(invalid)?;
         let is_valid = if at.tombstone {
             (kv.version, kv.create_revision, kv.mod_revision) == (0, 0, 0)
@@ -372,6 +387,7 @@ impl Change {
                 && (1..=at.main).contains(&kv.create_revision)
                 && (1..VERSION_LIMIT).contains(&kv.version)
         };
+
         let sub = u32::try_from(at.sub).ok();
         let sub = sub.filter(|_| is_valid && !kv.key.is_empty());
         let version = Version {
@@ -422,12 +438,14 @@ impl History {
         } else {
             at.sub == 0 && at.main == self.revision() + 1
         };
-        if at <= self.last || at.main > self.compacted && !is_next {
+        let leaves_gap = at.main > self.compacted && !is_next;
+        if at <= self.last || leaves_gap {
             return Err(format!(
                 "changes before revision {}.{} are missing",
                 at.main, at.sub
             ));
         }
+
         let is_consistent = || match self.index.get(&kv.key) {
             Some(_) if version.is_tombstone() => true,
             Some((old, _)) => (old.created, old.version + 1) == (version.created, version.version),
@@ -439,6 +457,7 @@ impl History {
                 at.main, at.sub
             ));
         }
+
         self.index.restore(&kv.key, *version);
         self.last = at;
         Ok(())
@@ -479,10 +498,12 @@ impl View for SequentialView<'_> {
         if table != Table::Revisions {
             return self.small.scan_page(table, from, to, budget);
         }
+
         let (last, records) = &mut *self.position.lock();
         if last.take_if(|last| last[..] >= *from).is_some() {
             *records = (self.open)().peekable();
         }
+
         let is_after = |(key, _): &Pair| to.is_some_and(|to| key[..] >= *to);
         let mut found = Vec::new();
         while !budget.is_spent()

@@ -66,12 +66,14 @@ impl EtcdDirectory {
         let snap = data_dir.join(SNAP_DIR);
         let mut database = Database::open(&data_dir.join(DATABASE))?;
         let log = Log::read(wal)?;
+
         let snapshot = log.snapshots().next().map_or(0, |snapshot| snapshot.index);
         // etcd may have stopped after it received a database from the leader, and before it renamed that file.
         let received = snap.join(format!("{snapshot:016x}.snap.db"));
         if database.applied < snapshot && received.exists() {
             database = Database::open(&received)?;
         }
+
         let index = database.applied;
         if index < snapshot {
             let reason =
@@ -81,6 +83,7 @@ impl EtcdDirectory {
                 reason,
             ));
         }
+
         let term = log.term_at(index)?;
         let (from, members, has_v2_keys) = earlier_members(&snap, &database, &log)?;
         let alarms = database.cluster.alarms(AlarmType::None.into());
@@ -98,6 +101,7 @@ impl EtcdDirectory {
             has_v2_keys,
             rules,
         };
+
         directory.follow_log(from)?;
         Ok(directory)
     }
@@ -106,8 +110,11 @@ impl EtcdDirectory {
     /// entries can be decoded.
     fn follow_log(&mut self, from: u64) -> Result<()> {
         let own = self.log.metadata.member_id;
-        let (mut members, mut bytes, mut has_v2_keys) = (self.members.clone(), 0, false);
+        let mut members = self.members.clone();
+        let mut bytes = 0;
+        let mut has_v2_keys = false;
         let mut alarms = BTreeMap::new();
+
         self.log.entries(from, &mut |entry| {
             let request = self.decode(&entry)?;
             has_v2_keys |= matches!(request, Request::V2Key);
@@ -138,9 +145,12 @@ impl EtcdDirectory {
             }
             Ok(())
         })?;
-        (self.members, self.log_bytes) = (members, bytes);
+
+        self.members = members;
+        self.log_bytes = bytes;
         self.has_v2_keys |= has_v2_keys;
         self.known_alarms.extend(alarms.keys());
+
         // Raise the alarms that were active at the last applied entry. In etcd 3.4, a later entry may already have
         // cleared one in the database, but the entries in between must still be rejected.
         for request in alarms
@@ -149,6 +159,7 @@ impl EtcdDirectory {
         {
             self.database.raise(request);
         }
+
         if self.members.removed.contains(&own) {
             return Err(Fault::CannotImport(reason!(
                 "member {own:x} was removed from its etcd cluster, so its data is outdated; use the data of another \
@@ -204,6 +215,7 @@ impl EtcdDirectory {
                     converted.proposals.push(proposal);
                 }
             }
+
             let Entry { term, index, .. } = entry;
             keep(Position { term, index }, converted)
         })
@@ -220,6 +232,7 @@ impl EtcdDirectory {
         } else {
             return Ok(());
         };
+
         // The log of etcd 3.4 has passwords in plain text. Replace them with their hashes.
         let plain = std::mem::take(plain);
         if hashed.is_empty() && !plain.is_empty() {
@@ -253,6 +266,7 @@ fn earlier_members(snap: &Path, database: &Database, log: &Log) -> Result<(u64, 
             return Ok((snapshot.index, members, has_v2_keys));
         }
     }
+
     if database.storage_version.is_empty() {
         let reason = "no valid .snap file matches the log, so the members are unknown";
         return Err(Fault::damaged(snap.display().to_string(), reason));

@@ -85,6 +85,7 @@ impl Dirs {
             let _lock = database::lock(&self.data.join(DATABASE));
             self.check_one_history()?;
             self.check_outdated_dir()?;
+
             disk::replace_text(&RealDisk, &self.data, OUTDATED_DIR, NOTICE)?;
             // Swap the two in one step if the file system can, because etcd starts empty without `member`.
             if renameat_with(CWD, &member, CWD, &outdated, RenameFlags::EXCHANGE).is_err() {
@@ -93,9 +94,11 @@ impl Dirs {
                 RealDisk.rename(&member, &outdated)?;
             }
         }
+
         if !self.is_etcd_locked_out() {
             disk::replace_text(&RealDisk, &self.data, MEMBER, NOTICE)?;
         }
+
         if outdated.is_dir() {
             info!(
                 "etcd's files are outdated, and etcd no longer starts on this data directory. To delete them: {}",
@@ -149,6 +152,7 @@ impl Dirs {
         if kv_storage::tables::exists(&disk::RealDisk, &snap) {
             return false;
         }
+
         let is_snap = |path: &PathBuf| {
             path.extension()
                 .is_some_and(|extension| extension == "snap")
@@ -156,6 +160,7 @@ impl Dirs {
         // Recognise etcd's log files by their first frame, which is a short checksum record.
         let is_log =
             |path: &PathBuf| matches!(head(path)[..], [4..=8, 0, 0, 0, 0, 0, 0, _, 8, 4, ..]);
+
         database::is_database(&self.data.join(DATABASE))
             || RealDisk
                 .list(&snap)
@@ -166,11 +171,13 @@ impl Dirs {
     /// Returns kv's directories after the import. None of them is inside etcd's directory `member`, which kv
     /// renames.
     pub fn own(&self) -> Dirs {
-        let (data, member) = (self.data.join(OWN_DIR), self.data.join(MEMBER));
+        let data = self.data.join(OWN_DIR);
+        let member = self.data.join(MEMBER);
         let is_in_member = |wal: &Path| match (member.canonicalize(), wal.exists()) {
             (Ok(member), true) => absolute(wal).is_ok_and(|wal| leads_through(&wal, &member)),
             _ => wal.starts_with(&member),
         };
+
         let wal = self.wal.as_ref();
         // If kv's log already exists in its data directory, keep it there. `is_in_member` alone is not enough: it no
         // longer detects a `--wal-dir` inside etcd's directory `member` once that directory is gone.
@@ -209,6 +216,7 @@ impl Dirs {
             .into_iter()
             .chain(own.wal);
         let paths = Vec::from_iter(paths.map(|path| quote(&path))).join(" ");
+
         let [member, outdated] = [MEMBER, OUTDATED_DIR].map(|name| quote(&self.data.join(name)));
         if self.data.join(MEMBER).is_dir() {
             format!("rm -rf {paths}")
@@ -225,6 +233,7 @@ impl Dirs {
         if let Err(fault @ Fault::InUse(_)) = database::lock(&self.data.join(DATABASE)) {
             return Err(fault);
         }
+
         let member = quote(&self.data.join(MEMBER));
         if kv_storage::tables::exists(&RealDisk, &self.data.join(SNAP_DIR)) {
             return Err(Fault::Diverged(format!(
@@ -232,8 +241,11 @@ impl Dirs {
                 self.own().data.display()
             )));
         }
+
         let imported = self.marker()?;
-        let (data, undo, removal) = (self.data.display(), self.undo(), self.removal(MEMBER));
+        let data = self.data.display();
+        let undo = self.undo();
+        let removal = self.removal(MEMBER);
         let change = match wal::read::fingerprint(&self.etcd_wal()) {
             Ok(None) => return Ok(()),
             Ok(Some(found)) if found == imported.trim() => return Ok(()),
@@ -242,6 +254,7 @@ impl Dirs {
                 format!("cannot tell whether etcd has run since kv imported {data} ({fault})")
             }
         };
+
         if self.has_lost_data()? {
             return Err(Fault::Diverged(format!(
                 "{change}, and kv's data is missing. If other members run kv, start this one with empty directories \
@@ -285,10 +298,10 @@ pub fn lost_data(dirs: &Dirs) -> Fault {
         dirs.data.display(),
         dirs.own().data.display(),
     );
-    if [MEMBER, OUTDATED_DIR]
+    let has_etcd_dir = [MEMBER, OUTDATED_DIR]
         .iter()
-        .any(|name| dirs.data.join(name).is_dir())
-    {
+        .any(|name| dirs.data.join(name).is_dir());
+    if has_etcd_dir {
         text += ". To give up all writes since the import, on all members: ";
         text += &dirs.undo();
     }
@@ -304,12 +317,14 @@ pub fn check_target(dirs: &Dirs) -> Result<()> {
             lost_data(dirs)
         )));
     }
+
     let own = dirs.own().data;
     if fs::symlink_metadata(&own).is_ok() {
         let reason = format!("kv needs {} for its files; move it away", own.display());
         return Err(Fault::WrongFiles(reason));
     }
     dirs.check_outdated_dir()?;
+
     // Require the same disk: in a container, only etcd's disk may be persistent, and every restart would then import
     // again. A mount point also cannot be renamed.
     let disk = |path: &Path| path.metadata().map(|metadata| metadata.dev());

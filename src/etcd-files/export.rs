@@ -63,20 +63,24 @@ impl Export<'_> {
         RealDisk.create_dir(target)?;
         let _lock = RealDisk.lock(target)?;
         check_target(target)?;
+
         let unfinished = target.join(UNFINISHED);
         disk::remove_if_there(&RealDisk, &unfinished)?;
         let names = directory_names(&self.machine.cluster);
         let dirs: Vec<PathBuf> = names.iter().map(|name| unfinished.join(name)).collect();
+
         let written = self.write_members(cluster_id, &dirs).and_then(|()| {
             for path in RealDisk.list(&unfinished)? {
                 RealDisk.rename(&path, &target.join(path.file_name().unwrap_or_default()))?;
             }
             Ok(())
         });
+
         let removed = disk::remove_if_there(&RealDisk, &unfinished);
         written?;
         removed?;
         RealDisk.sync_dir(target)?;
+
         Ok(names
             .iter()
             .map(|name| target.join(name).components().collect())
@@ -85,12 +89,17 @@ impl Export<'_> {
 
     /// Durably writes the directory of each member. They differ only in the member ID in the log.
     fn write_members(&self, cluster_id: u64, dirs: &[PathBuf]) -> Result<(), Error> {
-        let (cluster, start) = (&*self.machine.cluster, raft_snapshot(self.machine));
+        let cluster = &*self.machine.cluster;
+        let start = raft_snapshot(self.machine);
         let snap_file = snap_file(cluster, &start);
+
         for (member, dir) in cluster.members().zip(dirs) {
-            let (snap, log, database) = (dir.join(SNAP_DIR), dir.join(WAL_DIR), dir.join(DATABASE));
+            let snap = dir.join(SNAP_DIR);
+            let log = dir.join(WAL_DIR);
+            let database = dir.join(DATABASE);
             RealDisk.create_dir(&snap)?;
             RealDisk.create_dir(&log)?;
+
             create(&database, |file| {
                 if *dir == dirs[0] {
                     self.database(file, &database)
@@ -101,18 +110,15 @@ impl Export<'_> {
                         .map_err(|error| Fault::io("write", &database, error).into())
                 }
             })?;
+
             let owner = messages::Metadata {
                 member_id: member.id,
                 cluster_id,
             };
             let log_file = wal::write::first_file(owner, &start);
-            for (path, bytes) in [
-                (
-                    snap.join(wal::file_name(start.term, start.index, "snap")),
-                    &snap_file,
-                ),
-                (log.join(wal::file_name(0, 0, "wal")), &log_file),
-            ] {
+            let snap_path = snap.join(wal::file_name(start.term, start.index, "snap"));
+            let log_path = log.join(wal::file_name(0, 0, "wal"));
+            for (path, bytes) in [(snap_path, &snap_file), (log_path, &log_file)] {
                 let failed = |error| Fault::io("write", &path, error).into();
                 create(&path, |file| file.write_all(bytes).map_err(failed))?;
             }
@@ -125,18 +131,19 @@ impl Export<'_> {
         let store = &self.machine.store;
         let survives = |record: &Record| store.survives_compaction(record, store.compacted());
         let mut database = Database::new(self.machine, Some(CLUSTER_VERSION), survives);
-        let (mut walk, pin) = (Walk::new(self.machine), store.pin(0));
+
+        let mut walk = Walk::new(self.machine);
+        let pin = store.pin(0);
         while !walk.done {
             let (table, pairs) = walk.step(self.view, &pin)?;
-            (self.progress)(
-                pairs
-                    .iter()
-                    .map(|pair| (pair.0.len() + pair.1.len()) as u64)
-                    .sum(),
-            );
+            let sizes = pairs
+                .iter()
+                .map(|(key, value)| (key.len() + value.len()) as u64);
+            (self.progress)(sizes.sum());
             let bytes = database.encode(table, pairs, walk.done)?;
             file.write_all(&bytes).map_err(failed)?;
         }
+
         Ok(file.write_all_at(&database.meta_pages, 0).map_err(failed)?)
     }
 }
@@ -226,6 +233,7 @@ impl<F: Fn(&Record) -> bool + Send> Format for Database<F> {
         if !is_last {
             return Ok(self.writer.take());
         }
+
         self.writer.end_bucket(bucket::KEY);
         for (name, pairs) in &mut self.other_buckets {
             pairs.sort();
@@ -234,6 +242,7 @@ impl<F: Fn(&Record) -> bool + Send> Format for Database<F> {
             }
             self.writer.end_bucket(name);
         }
+
         let meta_pages = self.writer.finish();
         if !self.meta_pages.is_empty() && self.meta_pages != meta_pages {
             return Err(Fault::damaged(
@@ -241,7 +250,9 @@ impl<F: Fn(&Record) -> bool + Send> Format for Database<F> {
                 "it differs from its calculated layout",
             ));
         }
-        (self.ended, self.meta_pages) = (0, meta_pages.clone());
+
+        self.ended = 0;
+        self.meta_pages = meta_pages.clone();
         Ok(mem::replace(&mut self.writer, Writer::new(meta_pages)).take())
     }
 }
@@ -252,14 +263,17 @@ fn other_buckets(machine: &Machine, cluster_version: Option<&str>) -> Vec<(&'sta
         pair(key::AUTH_ENABLED, [u8::from(auth.is_enabled())]),
         pair(key::AUTH_REVISION, auth.revision().to_be_bytes()),
     ];
+
     let alarms = cluster.alarms(AlarmType::None as i32).into_iter();
     let alarms = alarms.map(|alarm| pair(&alarm.encode_to_vec(), []));
+
     let hex = |id: u64| format!("{id:x}").into_bytes();
     let members = cluster
         .members()
         .map(|member| pair(&hex(member.id), member_json(member).to_string()));
     let removed = cluster.removed().map(|id| pair(&hex(id), "removed"));
     let version = cluster_version.map(|version| pair(key::CLUSTER_VERSION, version));
+
     vec![
         (bucket::ALARM, alarms.collect()),
         (bucket::AUTH, auth),
@@ -276,6 +290,7 @@ fn meta(machine: &Machine) -> Pairs {
         pair(key::CONSISTENT_INDEX, start.index.to_be_bytes()),
         pair(key::TERM, start.term.to_be_bytes()),
     ];
+
     let compacted = RevisionKey {
         main: machine.store.compacted(),
         sub: 0,
@@ -355,6 +370,7 @@ fn create(path: &Path, fill: impl FnOnce(&mut File) -> Result<(), Error>) -> Res
     let mut options = fs::OpenOptions::new();
     let file = options.write(true).create_new(true).mode(0o600).open(path);
     let mut file = file.map_err(|error| Fault::io("create", path, error))?;
+
     fill(&mut file)?;
     file.sync_all()
         .map_err(|error| Fault::io("sync", path, error))?;
@@ -382,6 +398,7 @@ fn snap_file(cluster: &Cluster, start: &SnapshotMetadata) -> Vec<u8> {
             files.map(|(name, value)| v2_file(&format!("{path}/{name}"), &value.to_string()));
         v2_directory(&path, files)
     });
+
     let removed = cluster
         .removed()
         .map(|id| v2_file(&format!("/0/removed_members/{id:x}"), ""));
@@ -391,10 +408,12 @@ fn snap_file(cluster: &Cluster, start: &SnapshotMetadata) -> Vec<u8> {
         v2_file("/0/version", CLUSTER_VERSION),
     ];
     let root = v2_directory("/", [v2_directory("/0", internal), v2_directory("/1", [])]);
+
     // Omit `WatcherHub` from the v2 tree. A `WatcherHub` without events would make etcd panic at the next membership
     // change.
     let mut tree = json!({"Root": root, "CurrentIndex": 1, "CurrentVersion": 2});
     tree.sort_all_objects();
+
     let snapshot = messages::Snapshot {
         data: tree.to_string().into_bytes(),
         metadata: start.clone(),

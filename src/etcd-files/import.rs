@@ -42,10 +42,12 @@ pub fn run(dirs: &Dirs, options: &Options) -> Result<()> {
     } else {
         import(dirs, options).map_err(|fault| explain(dirs, fault))?;
     }
+
     if !dirs.data.join(OUTER_MARKER).exists() {
         rename_log(dirs)?;
         disk::replace_text(&RealDisk, &dirs.data, OUTER_MARKER, &dirs.marker()?)?;
     }
+
     if dirs.has_lost_data()? {
         if !options.has_others {
             return Err(lost_data(dirs));
@@ -81,6 +83,7 @@ fn explain(dirs: &Dirs, fault: Fault) -> Fault {
         }
         _ => fault.into(),
     };
+
     let dir = dirs.data.display();
     let reason = reason.context(format!("cannot import etcd's data directory {dir}"));
     Fault::CannotImport(reason.map(|text| text + ". etcd's files were not changed"))
@@ -94,6 +97,7 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
     );
     // Another process may have finished an import before the lock was taken.
     check_target(dirs)?;
+
     let start = Instant::now();
     let directory = EtcdDirectory::read(&dirs.data, &dirs.etcd_wal(), options.rules)?;
     if directory.has_v2_keys && options.needs_v2 {
@@ -102,18 +106,21 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
         )));
     }
     ambiguity::check(&directory, false)?;
+
     let unfinished = dirs.unfinished();
     let remove_unfinished = || {
         let mut dirs = unfinished.wal.iter().chain([&unfinished.data]);
         dirs.try_for_each(|dir| disk::remove_if_there(&RealDisk, dir))
     };
     remove_unfinished()?;
+
     // The size of the database file is an upper bound for the needed space. Read the data for an exact size only if
     // that bound does not fit.
     if check_space(dirs, needed_bytes(&directory, None)).is_err() {
         let contents = directory.database.read(&mut |_, _| Ok(()))?;
         check_space(dirs, needed_bytes(&directory, Some(&contents)))?;
     }
+
     announce(&directory, dirs);
     let contents = write(&directory, &unfinished).inspect_err(|_| {
         // Report the original error. The next start deletes any files that remain.
@@ -121,6 +128,7 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
     })?;
     RealDisk.rename(&unfinished.data, &dirs.own().data)?;
     RealDisk.sync_dir(&dirs.data)?;
+
     report(&format!(
         "imported {} keys up to revision {} in {}. etcd's files are outdated from the first write on; to go back to \
          etcd, use `kv utl export`",
@@ -176,6 +184,7 @@ pub fn warnings(directory: &EtcdDirectory) -> Vec<String> {
         directory.log.last_index
     );
     let alarm = "etcd has an active alarm, which stays active; see `kv ctl alarm list`";
+
     let all = [
         (directory.has_v2_keys, V2_WARNING.into()),
         (directory.log.is_torn, torn),
@@ -210,6 +219,7 @@ pub fn check_space(dirs: &Dirs, needed: u64) -> Result<Option<u64>> {
     let Some((free, size)) = RealDisk.free(&dirs.data) else {
         return Ok(None);
     };
+
     // Add twice the threshold for low disk space: a member allocates a reserve file, and rejects writes if the
     // remaining space is below that threshold.
     let needed = needed + 2 * disk_space::low(size);
@@ -237,6 +247,7 @@ fn write(directory: &EtcdDirectory, dirs: &Dirs) -> Result<Contents> {
         member_id: log.metadata.member_id,
     };
     let member = kv_raft::Imported::create(&dirs.data, dirs.wal.as_deref(), identity, *applied)?;
+
     let mut reported = Instant::now();
     let contents = database.read(&mut |records, share| {
         if reported.elapsed() >= PROGRESS_INTERVAL {
@@ -246,11 +257,13 @@ fn write(directory: &EtcdDirectory, dirs: &Dirs) -> Result<Contents> {
         member.write(records)
     })?;
     directory.convert_log(&mut |position, entry| member.append(position, &entry))?;
+
     let index = log.state.commit.max(applied.index);
     let term = log.term_at(index)?;
     let last_term = log.state.term.max(log.term_at(log.last_index)?);
     let committed = Position { term, index };
     member.finish(last_records(directory, &contents), committed, last_term)?;
+
     let end = wal::read::fingerprint(&log.dir)?.unwrap_or_default();
     disk::replace_text(&RealDisk, &dirs.data, MARKER, &end)?;
     Ok(contents)
@@ -258,15 +271,18 @@ fn write(directory: &EtcdDirectory, dirs: &Dirs) -> Result<Contents> {
 
 /// Returns the records that store the cluster's members and the last applied entry.
 fn last_records(directory: &EtcdDirectory, contents: &Contents) -> Batch {
-    let (members, mut batch) = (&directory.members, Batch::default());
+    let members = &directory.members;
+    let mut batch = Batch::default();
     let mut cluster = directory.database.cluster.clone();
     let removed = members.removed.iter().copied();
     cluster.set_imported(&mut batch, removed);
+
     let membership = members.membership();
     cluster.set_membership(&mut batch, &membership);
     for member in members.current.values() {
         cluster.set_attributes(&mut batch, member.id, &member.name, &member.client_urls);
     }
+
     let context = Context {
         index: directory.applied.index,
         term: directory.applied.term,

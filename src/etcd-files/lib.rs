@@ -87,7 +87,8 @@ pub(crate) struct RevisionKey {
 impl RevisionKey {
     pub(crate) fn encode(self) -> Vec<u8> {
         let mark: &[u8] = if self.tombstone { b"t" } else { b"" };
-        let (main, sub) = (self.main.to_be_bytes(), self.sub.to_be_bytes());
+        let main = self.main.to_be_bytes();
+        let sub = self.sub.to_be_bytes();
         [&main[..], b"_", &sub, mark].concat()
     }
 
@@ -99,6 +100,7 @@ impl RevisionKey {
             sub: i64::from_be_bytes(*sub),
             tombstone: mark == b"t",
         };
-        (key.main >= 0 && key.sub >= 0 && (key.tombstone || mark.is_empty())).then_some(key)
+        let has_valid_mark = key.tombstone || mark.is_empty();
+        (key.main >= 0 && key.sub >= 0 && has_valid_mark).then_some(key)
     }
 }

@@ -51,6 +51,7 @@ impl Members {
         let file = file.filter(|file| crc32c::crc32c(&file.data) == file.crc)?;
         let snapshot = Snapshot::decode(&file.data[..]).ok()?;
         let Tree { root } = serde_json::from_slice(&snapshot.data).ok()?;
+
         let config = snapshot.metadata.conf_state;
         let mut members = Members::default();
         for &id in config.voters.iter().chain(&config.learners) {
@@ -66,9 +67,11 @@ impl Members {
             };
             members.current.insert(id, member);
         }
+
         for name in root.names(&["0", "removed_members"]) {
             members.removed.insert(u64::from_str_radix(name, 16).ok()?);
         }
+
         let has_v2_keys = root.names(&["1"]).next().is_some();
         Some((members, has_v2_keys))
     }
@@ -90,10 +93,12 @@ impl Members {
         let is_taken =
             |url| others().any(|other| other.peer_urls.iter().flatten().any(|own| own == url));
         let is_free = !member.peer_urls.iter().flatten().any(is_taken);
+
         let is_learner = change.kind == ConfChange::ADD_LEARNER;
         let has_capacity =
             !is_learner || others().filter(|other| other.is_learner).count() < max_learners;
         let is_new = !self.has_known(id);
+
         match (change.kind, self.current.get_mut(&id)) {
             (ConfChange::ADD, Some(old)) if member.is_promote && old.is_learner => {
                 old.is_learner = false;
@@ -132,6 +137,7 @@ impl Members {
         let members = self.current.values();
         let voters = members.clone().filter(|member| !member.is_learner);
         let voters: Vec<u64> = voters.map(|member| member.id).collect();
+
         let node = |member: &MemberJson| Node {
             id: member.id,
             peer_urls: member.peer_urls.clone().unwrap_or_default(),

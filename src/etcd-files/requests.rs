@@ -47,12 +47,14 @@ impl Request {
             };
             return Some(Request::Members(change, member));
         }
+
         let mut fields = fields(data)?;
         // Field 5 tells the two request formats apart: a v2 request always has it, as a number. In a v3 request, field
         // 5 is a message.
         if fields.contains(&(5, WireType::Varint)) {
             return Request::from_v2(&V2Request::decode(data).ok()?);
         }
+
         // Drop the ID (field 1) and the header (field 100). The remaining field is the request.
         fields.retain(|(tag, _)| !matches!(tag, 1 | 100));
         match fields[..] {

@@ -42,14 +42,17 @@ impl Meta {
     fn read(file: &File, offset: u64) -> Option<Meta> {
         let mut page = [0; PAGE_HEADER_BYTES + META_BYTES + 8];
         file.read_exact_at(&mut page, offset).ok()?;
+
         let mut fields = &page[PAGE_HEADER_BYTES..];
         let checksum = super::checksum(&fields[..META_BYTES]);
         let is_known = fields.get_u32_le() == MAGIC && fields.get_u32_le() == VERSION;
+
         let mut fields = &page[PAGE_HEADER_BYTES + 8..];
         let page_bytes = u64::from(fields.get_u32_le());
         let _flags = fields.get_u32_le();
         let [root, _sequence, _freelist, pages, transaction, stored] =
             [(); 6].map(|()| fields.get_u64_le());
+
         let is_valid =
             is_known && stored == checksum && page_sizes().any(|size| size == page_bytes);
         is_valid.then_some(Meta {
@@ -76,9 +79,11 @@ impl Bolt {
             Some(first) => Meta::read(&file, first.page_bytes),
             None => page_sizes().find_map(|size| Meta::read(&file, size)),
         };
+
         let newest = first.into_iter().chain(second);
         let meta = newest.max_by_key(|meta| meta.transaction);
         let meta = meta.ok_or_else(|| damaged("both meta pages are invalid".into()))?;
+
         let found = file.metadata();
         let length = found.map_err(|error| Fault::io("read", path, error))?.len();
         let size = meta.pages.saturating_mul(meta.page_bytes);
@@ -86,6 +91,7 @@ impl Bolt {
             let reason = format!("its end is missing: it has {length} of {size} bytes");
             return Err(damaged(reason));
         }
+
         Ok(Arc::new(Bolt {
             path: path.into(),
             file,
@@ -138,19 +144,25 @@ impl Bolt {
         if !(2..pages).contains(&id) {
             return Err(self.damaged(format!("it refers to page {id}, which does not exist")));
         }
+
         let mut bytes = Vec::new();
         self.extend(&mut bytes, id, page_bytes)?;
         let mut header = &bytes[..];
-        let (stored, _flags) = (header.get_u64_le(), header.get_u16_le());
-        let (count, span) = (header.get_u16_le(), u64::from(header.get_u32_le()) + 1);
+        let stored = header.get_u64_le();
+        let _flags = header.get_u16_le();
+        let count = header.get_u16_le();
+        let span = u64::from(header.get_u32_le()) + 1;
         let elements = (PAGE_HEADER_BYTES + usize::from(count) * ELEMENT_BYTES) as u64;
-        if stored != id || id + span > pages || elements > span * page_bytes {
+        let fits = id + span <= pages && elements <= span * page_bytes;
+        if stored != id || !fits {
             return Err(invalid());
         }
+
         self.extend(&mut bytes, id, elements)?;
         let length = page_length(&bytes).filter(|length| *length <= span * page_bytes);
         self.extend(&mut bytes, id, length.ok_or_else(invalid)?)?;
         let page = Page::new(bytes.into());
+
         // Prefetch the child pages. They are scattered over the file, and the disk can read them in parallel.
         for child in page.children().filter(|child| *child < pages) {
             os::prefetch(&self.file, child * page_bytes, page_bytes);
@@ -216,7 +228,9 @@ fn page_length(page: &[u8]) -> Option<u64> {
         }
         end += element.key_bytes + element.value_bytes;
     }
-    (flags == LEAF_PAGE || flags == BRANCH_PAGE && count > 0).then_some(end as u64)
+
+    let is_branch = flags == BRANCH_PAGE && count > 0;
+    (flags == LEAF_PAGE || is_branch).then_some(end as u64)
 }
 
 /// A page that [`page_length`] has validated, and the index of its next element.
@@ -282,6 +296,7 @@ impl Cursor {
                 self.path.pop();
                 continue;
             }
+
             let element = page.element(page.next);
             page.next += 1;
             if page.is_leaf {
@@ -294,6 +309,7 @@ impl Cursor {
                 self.last_key = key.clone();
                 return Ok(Some((key, value)));
             }
+
             // Reject empty pages. A page that is reached twice then repeats a key, which the check of the key order
             // detects.
             let child = self.bolt.page(element.child)?;

@@ -91,6 +91,7 @@ impl Writer {
             last.is_none_or(|(last, _)| last[..] < *key),
             "unsorted keys"
         );
+
         if self.levels[0].is_full(key.len() + value.len()) {
             self.close(0);
         }
@@ -106,6 +107,7 @@ impl Writer {
             self.close(level);
             level += 1;
         }
+
         let top = mem::replace(&mut self.levels, vec![Node::default()]).remove(level);
         let root = self.write_node(&top, (level == 0).then_some(0));
         self.buckets.push((name.to_vec(), root));
@@ -119,6 +121,7 @@ impl Writer {
             list.push(name, [root.to_le_bytes(), [0; 8]].concat());
         }
         let root = self.write_node(&list, Some(BUCKET_ELEMENT));
+
         let mut meta_pages = Vec::new();
         for id in [0, 1] {
             let mut page = header(id, META_PAGE, 0);
@@ -142,10 +145,12 @@ impl Writer {
         let mut node = mem::take(&mut self.levels[level]);
         let page = self.write_node(&node, (level == 0).then_some(0));
         let (key, _) = node.elements.swap_remove(0);
+
         let above = level + 1;
         if above == self.levels.len() {
             self.levels.push(Node::default());
         }
+
         // bbolt panics when it rebalances below a branch with one child. So a full branch passes its last child on to
         // the next branch, and keeps at least two.
         let parent = &mut self.levels[above];
@@ -161,14 +166,16 @@ impl Writer {
 
     /// Appends a node to the file: a leaf if `leaf_flags` is given, otherwise a branch. Returns its page ID.
     fn write_node(&mut self, node: &Node, leaf_flags: Option<u32>) -> u64 {
-        let (id, count) = (self.pages, node.elements.len());
+        let id = self.pages;
+        let count = node.elements.len();
         let mut page = header(id, leaf_flags.map_or(BRANCH_PAGE, |_| LEAF_PAGE), count);
+
         let mut data = Vec::with_capacity(node.bytes);
         for (at, (key, value)) in node.elements.iter().enumerate() {
             let position = (count - at) * ELEMENT_BYTES + data.len();
-            leaf_flags
-                .into_iter()
-                .for_each(|flags| page.put_u32_le(flags));
+            if let Some(flags) = leaf_flags {
+                page.put_u32_le(flags);
+            }
             page.put_u32_le(position as u32);
             page.put_u32_le(key.len() as u32);
             data.put_slice(key);
@@ -181,9 +188,11 @@ impl Writer {
             }
         }
         page.put_slice(&data);
+
         let pages = page.len().div_ceil(PAGE_BYTES);
         page[12..PAGE_HEADER_BYTES].copy_from_slice(&(pages as u32 - 1).to_le_bytes());
         page.resize(pages * PAGE_BYTES, 0);
+
         self.out.extend(page);
         self.pages += pages as u64;
         id

@@ -69,13 +69,16 @@ impl Log {
             };
             added.map_err(|reason| damaged(path, reason))
         })?;
+
         log.metadata = metadata.ok_or_else(|| {
             Fault::WrongFiles(format!(
                 "etcd's log is not in {}; if etcd ran with --wal-dir, pass the same flag",
                 dir.display()
             ))
         })?;
-        (log.dir, log.files) = (dir.into(), files);
+        log.dir = dir.into();
+        log.files = files;
+
         if log.state.commit > log.last_index {
             return Err(log.lacks(log.state.commit));
         }
@@ -104,6 +107,7 @@ impl Log {
             }
             _ => return Err("a record has an unknown type"),
         }
+
         let newest = self
             .snapshots()
             .next()
@@ -115,13 +119,13 @@ impl Log {
     }
 
     fn add_entry(&mut self, number: u64, entry: &Entry) -> Check {
-        let (index, term) = (entry.index, entry.term);
-        if !matches!(entry.kind, Entry::NORMAL | Entry::CONF_CHANGE)
-            || !(1..MAX_NUMBER).contains(&index)
-            || !(1..MAX_NUMBER).contains(&term)
-        {
+        let Entry { index, term, .. } = *entry;
+        let is_known = matches!(entry.kind, Entry::NORMAL | Entry::CONF_CHANGE);
+        let is_in_range = (1..MAX_NUMBER).contains(&index) && (1..MAX_NUMBER).contains(&term);
+        if !is_known || !is_in_range {
             return Err("an entry is invalid");
         }
+
         // If this entry directly follows the last snapshot, install that snapshot now. etcd writes such entries before
         // the hard state that commits the snapshot.
         if let Some(snapshot) = self.snapshots.last()
@@ -130,6 +134,7 @@ impl Log {
         {
             self.install(number, snapshot.index, snapshot.term);
         }
+
         // If indexes are missing before this entry, forget all earlier entries. The gap counts as damage only if they
         // are needed later.
         let is_gap = index - 1 > self.last_index;
@@ -138,6 +143,7 @@ impl Log {
             .pop_if(|run| is_gap || run.index >= index)
             .is_some()
         {}
+
         let before = self.runs.last().map(|run| run.term);
         if before > Some(term) {
             return Err("an entry has a lower term than the one before");
@@ -203,6 +209,7 @@ impl Log {
             if record.kind != record::ENTRY || !is_current {
                 return Ok(());
             }
+
             let entry: Entry = decode(&record).map_err(|reason| damaged(path, reason))?;
             if entry.index != next {
                 return Ok(());
@@ -210,6 +217,7 @@ impl Log {
             next += 1;
             visit(entry)
         })?;
+
         if next > self.last_index {
             Ok(())
         } else {
@@ -232,6 +240,7 @@ pub(crate) fn fingerprint(dir: &Path) -> Result<Option<String>> {
     let Some(path) = files(dir)?.pop() else {
         return Ok(None);
     };
+
     let name = path.file_name().unwrap_or_default().display().to_string();
     let mut crc = 0;
     each_record(&[path], &mut |_, _, record| {
@@ -275,9 +284,11 @@ fn each_record(
     files: &[PathBuf],
     visit: &mut dyn FnMut(&Path, u64, Record) -> Result<()>,
 ) -> Result<bool> {
-    let (mut crc, mut number) = (None, 0);
+    let mut crc = None;
+    let mut number = 0;
     for path in files {
         let bytes = read_file(path)?;
+
         // Every file must start with a checksum record and a metadata record: etcd syncs them before it gives the file
         // its name.
         let mut head = &[record::CRC, record::METADATA][..];
@@ -291,14 +302,19 @@ fn each_record(
             if !is_expected || !follows(before, &record) {
                 break;
             }
-            (crc, offset, number) = (Some(record.crc), next, number + 1);
+
+            crc = Some(record.crc);
+            offset = next;
+            number += 1;
             head = head.get(1..).unwrap_or_default();
             visit(path, number, record)?;
         }
+
         let has_head = head.is_empty();
         if has_head && used_length(&bytes) <= offset {
             continue;
         }
+
         let is_last = Some(path) == files.last();
         if has_head && is_last && is_torn(&bytes, offset, crc.unwrap_or_default()) {
             return Ok(true);
@@ -357,6 +373,7 @@ fn is_torn(bytes: &[u8], offset: usize, crc: u32) -> bool {
         return bytes.len() < offset + 8;
     };
     let start = offset + 8;
+
     // Find the bytes that a torn write would have left as zeros. If the frame's length field is zero, they are the rest
     // of the sector that holds this field.
     let (from, to) = match length {
@@ -368,6 +385,7 @@ fn is_torn(bytes: &[u8], offset: usize, crc: u32) -> bool {
         let mut sectors = frame[first..].chunks(SECTOR_BYTES).chain([&frame[..first]]);
         sectors.any(|sector| !sector.is_empty() && used_length(sector) == 0)
     });
+
     // A corrupted length can also point into zeros or past the end of the file. Then the record itself is complete, so
     // this is damage and not a torn write.
     let is_whole =

@@ -8,7 +8,7 @@ use crate::messages::{HardState, Metadata, Record, SnapshotMetadata, WalSnapshot
 
 /// Returns the first log file of `owner`, in which everything up to `snapshot` is committed.
 pub(crate) fn first_file(owner: Metadata, snapshot: &SnapshotMetadata) -> Vec<u8> {
-    let (index, term) = (snapshot.index, snapshot.term);
+    let SnapshotMetadata { index, term, .. } = *snapshot;
     let state = HardState {
         term,
         vote: 0,
@@ -19,6 +19,7 @@ pub(crate) fn first_file(owner: Metadata, snapshot: &SnapshotMetadata) -> Vec<u8
         term,
         conf_state: Some(snapshot.conf_state.clone()),
     };
+
     let records = [
         (record::CRC, Vec::new()),
         (record::METADATA, owner.encode_to_vec()),
@@ -37,6 +38,7 @@ pub fn frames(mut crc: u32, records: impl IntoIterator<Item = (i64, Vec<u8>)>) -
         let record = Record { kind, crc, data }.encode_to_vec();
         let padding = record.len().next_multiple_of(8) - record.len();
         let top = if padding > 0 { 0x80 | padding } else { 0 };
+
         file.put_u64_le((top as u64) << 56 | record.len() as u64);
         file.put_slice(&record);
         file.put_bytes(0, padding);
