@@ -76,9 +76,12 @@ impl Open {
     fn add(&mut self, source: Source, limit: usize, lacks_memory: bool) -> bool {
         let has_many = self.by_source.get(&source) >= Some(&MANY_CONNECTIONS);
         let is_short = lacks_memory || self.total >= limit - limit / 32;
-        if has_many && is_short || self.total >= limit && !source.is_essential {
+        let exceeds_share = has_many && is_short;
+        let exceeds_limit = self.total >= limit && !source.is_essential;
+        if exceeds_share || exceeds_limit {
             return false;
         }
+
         self.total += 1;
         *self.by_source.entry(source).or_default() += 1;
         true
@@ -95,6 +98,7 @@ impl Slot {
         if open.add(source, limit, BUDGET.is_nearly_full()) {
             return Some(Slot(source));
         }
+
         static WARNINGS: Seldom = Seldom::new();
         if WARNINGS.is_due() {
             warn!(

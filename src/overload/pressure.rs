@@ -51,20 +51,27 @@ pub async fn enforce(
     metrics::MEMORY_LIMIT.set(i64::try_from(limit).unwrap_or(i64::MAX));
     let gauges =
         Kind::NAMED.map(|(kind, name)| (kind, metrics::BUDGETS.with_label_values(&[name])));
-    let (mut data, mut cache_percent, mut last_shortages) = (0_usize, 100, 0);
+
+    let mut data = 0_usize;
+    let mut cache_percent = 100;
+    let mut last_shortages = 0;
     // The smallest size since free pages were last returned to the kernel.
     let mut smallest = 0;
+
     loop {
         for (kind, gauge) in &gauges {
             gauge.set(BUDGET.held.get(*kind) as f64);
         }
-        let (mut passing, mut size) = (unflushed(), process_memory::used());
+
+        let mut passing = unflushed();
+        let mut size = process_memory::used();
         let shortages = BUDGET.shortages.load(SeqCst);
         // Requests cannot wait for memory, so the caches shrink before one is rejected.
         let is_short = shortages > last_shortages
             || size > limit / 5 * 4
             || BUDGET.held.total() > BUDGET.capacity() / 2;
         last_shortages = shortages;
+
         if is_short || cache_percent < 100 {
             // While memory is short, halve the caches at each step, so that they shrink within a second. They grow back
             // within ten seconds.
@@ -75,13 +82,16 @@ pub async fn enforce(
             };
             data = data.saturating_sub(limit_caches(cache_percent));
         }
+
         smallest = size.min(smallest);
         let has_ended_burst = passing == 0 && size > smallest + smallest / 16;
         if is_short || size > limit / 2 || has_ended_burst {
             release_free_pages(&threads).await;
-            (passing, size) = (passing.max(unflushed()), process_memory::used());
+            passing = passing.max(unflushed());
+            size = process_memory::used();
             smallest = size;
         }
+
         // Only these bounds of the data are known, because charged memory may not be resident yet.
         data = data.clamp(size.saturating_sub(BUDGET.held.total()), size);
         let was_full = BUDGET.is_full();
@@ -94,8 +104,10 @@ pub async fn enforce(
                 "memory limit nearly reached: rejecting writes; delete keys and compact, or raise --memory-limit"
             );
         }
+
         BUDGET.forget_cancelled();
         BUDGET.wake();
+
         let free = if cache_percent < 100 {
             0
         } else {

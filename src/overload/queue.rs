@@ -69,10 +69,14 @@ impl<T> FairQueue<T> {
         mut accept: impl FnMut(&Arc<Account>, &T) -> bool,
     ) -> Option<(Arc<Account>, T)> {
         let (account, _) = self.heads().find(|(account, item)| accept(account, item))?;
-        let (flow, account) = (account.flow.id, account.id);
+        let flow = account.flow.id;
+        let account = account.id;
+
         let accounts = self.flows.queue_of(flow);
         let items = accounts.queue_of(account);
-        let (next, has_more) = (items.pop_front(), !items.is_empty());
+        let next = items.pop_front();
+        let has_more = !items.is_empty();
+
         accounts.served(account, has_more);
         let has_more = !accounts.order.is_empty();
         self.flows.served(flow, has_more);
@@ -86,6 +90,7 @@ impl<T> FairQueue<T> {
         if self.is_empty() {
             return;
         }
+
         let flow = &account.flow;
         let price = cost.saturating_mul(flow.priority.price());
         self.flows.spend(flow.id, price).spend(account.id, cost);
@@ -154,6 +159,7 @@ impl<Q> Level<Q> {
         let ticket = member.ticket.take().expect("it waits");
         self.order.remove(&(member.spent, ticket));
         self.now = self.now.max(member.spent);
+
         if has_more {
             self.last_ticket += 1;
             member.ticket = Some(self.last_ticket);

@@ -59,12 +59,12 @@ impl Remote {
             Some(name) => Identity::Certificate(name),
             None => Identity::Address(ip.clone().unwrap_or_else(|_| address.clone())),
         };
-        let (key, progress) = (
-            (identity.clone(), Priority::Normal),
-            Arc::<Progress>::default(),
-        );
+
+        let key = (identity.clone(), Priority::Normal);
+        let progress = Arc::<Progress>::default();
         let flow = Flow::of(identity, Priority::Normal, &BUDGET);
         let account = Arc::new(Account::new(flow, progress.clone()));
+
         Arc::new(Remote {
             address,
             ip: ip.unwrap_or_default(),
@@ -94,10 +94,12 @@ impl Remote {
         if is_same && last.flow().priority() == priority {
             return last;
         }
+
         let identity = match user {
             "" => self.anonymous.flow().identity().clone(),
             name => Identity::User(name.into()),
         };
+
         let mut accounts = self.accounts.lock();
         let account = accounts.entry((identity.clone(), priority));
         let account = account.or_insert_with(|| {
@@ -114,7 +116,8 @@ impl Remote {
         mut body: impl Body<Data = Bytes> + Unpin,
         most: usize,
     ) -> Option<Bytes> {
-        let (mut bytes, mut charge) = (BytesMut::new(), self.account().charge(Kind::Requests));
+        let mut bytes = BytesMut::new();
+        let mut charge = self.account().charge(Kind::Requests);
         while let Some(frame) = body.frame().await {
             bytes.extend_from_slice(&frame.ok()?.into_data().unwrap_or_default());
             if bytes.len() > most || charge.resize(bytes.len()).is_err() {
@@ -132,6 +135,7 @@ impl Remote {
             held.max().unwrap_or(0)
         };
         self.account().stalled(flows_hold).await;
+
         warn!(
             remote = self.address,
             client = %self.account().flow().identity(),

@@ -61,7 +61,8 @@ impl Remote {
         self: Arc<Remote>,
         mut task: F,
     ) -> impl Future<Output = F::Output> {
-        let (mut turns, mut last_nanos) = (None, None);
+        let mut turns = None;
+        let mut last_nanos = None;
         let mut waits: Option<Arc<AtomicBool>> = None;
         poll_fn(move |cx| {
             // Another thread may have created the task, so look up the turns of the thread only now.
@@ -77,9 +78,12 @@ impl Remote {
             if waits.is_some() {
                 return Poll::Pending;
             }
+
             let start = Instant::now();
             let polled = Pin::new(&mut task).poll(cx);
-            let (took, account) = (start.elapsed(), self.current.load());
+            let took = start.elapsed();
+            let account = self.current.load();
+
             let nanos = took.as_nanos() as u64;
             turns.spent.fetch_add(nanos, Relaxed);
             account.flow.note_work(took);
@@ -118,6 +122,7 @@ impl Turns {
         if *asked <= OVERTIME_NANOS {
             return None;
         }
+
         let waits = Arc::new(AtomicBool::new(true));
         let next = Waiting {
             task: task.clone(),
@@ -125,6 +130,7 @@ impl Turns {
             nanos,
             since: Instant::now(),
         };
+
         let mut waiting = self.waiting.lock();
         if waiting.is_empty() {
             detach("next turn", self.clone().dispatch());
@@ -145,9 +151,13 @@ impl Turns {
             while metrics.global_queue_depth() > 0 && start.elapsed() < TURN {
                 tokio::task::yield_now().await;
             }
+
             self.spent.store(0, Relaxed);
             self.overtime.lock().clear();
-            let (mut waiting, now, mut planned) = (self.waiting.lock(), Instant::now(), 0);
+
+            let mut waiting = self.waiting.lock();
+            let now = Instant::now();
+            let mut planned = 0;
             while planned < TURN_NANOS
                 && let Some((account, next)) = waiting.pop()
             {
@@ -157,6 +167,7 @@ impl Turns {
                 next.waits.store(false, Relaxed);
                 next.task.wake();
             }
+
             if waiting.is_empty() {
                 return;
             }

@@ -64,10 +64,12 @@ impl Workers {
         if SimScheduler::current().is_some() {
             return blocking(work).await;
         }
+
         let (done, result) = oneshot::channel();
         let job: Arc<Job> = Arc::new(Mutex::new(Some(Box::new(move || {
             done.send(catch_unwind(AssertUnwindSafe(work))).ok();
         }))));
+
         let started = {
             let mut state = self.0.lock();
             let waiting = (Arc::downgrade(&job), Instant::now());
@@ -75,9 +77,12 @@ impl Workers {
             state.next()
         };
         if started.is_some() {
-            let (next, state) = (started, self.0.clone());
-            discard(Worker { next, state });
+            discard(Worker {
+                next: started,
+                state: self.0.clone(),
+            });
         }
+
         match result.await.expect("the job is kept until it has run") {
             Ok(done) => done,
             Err(panic) => resume_unwind(panic),
@@ -88,10 +93,12 @@ impl Workers {
 impl State {
     /// Takes the next job, if a thread may run it.
     fn next(&mut self) -> Option<(Arc<Account>, Weak<Job>)> {
-        let (running, threads) = (&self.running, self.threads);
+        let running = &self.running;
+        let threads = self.threads;
         if running.len() >= 2 * threads {
             return None;
         }
+
         let (client, (job, since)) = self
             .queue
             .pop_if(|client, _| running.len() < threads || !running.contains(&client.flow.id))?;
@@ -118,6 +125,7 @@ impl Drop for Worker {
             }
             let took = start.elapsed();
             client.flow.note_work(took);
+
             let mut state = self.state.lock();
             let place = state.running.iter().position(|id| *id == client.flow.id);
             state.running.swap_remove(place.expect("the job has run"));

@@ -202,7 +202,9 @@ impl Budget {
         if self.waiters.load(SeqCst) == 0 {
             return;
         }
-        let (mut queue, mut grants) = (self.queue.lock(), Vec::new());
+
+        let mut queue = self.queue.lock();
+        let mut grants = Vec::new();
         loop {
             let possible = queue
                 .heads()
@@ -210,11 +212,13 @@ impl Budget {
             let held = possible.map(|(account, _)| (account.flow.held.side(true), account.flow.id));
             let least = held.min();
             *self.least_waiting.lock() = least;
+
             let Some((account, waiter)) = queue.pop_if(|account, waiter| {
                 waiter.grant.is_closed() || account.fits(waiter.kind, waiter.has, waiter.wants)
             }) else {
                 break;
             };
+
             if !waiter.grant.is_closed() {
                 let mut charge = account.charge(waiter.kind);
                 charge.set(waiter.wants - waiter.has);
@@ -223,6 +227,7 @@ impl Budget {
             }
         }
         self.waiters.store(queue.len(), SeqCst);
+
         // Unlock first: the charge for a cancelled call is released, which wakes the queue again.
         drop(queue);
         for (grant, charge) in grants {
@@ -275,7 +280,8 @@ impl Account {
 
     /// Returns how many more bytes of `kind` are within the share of this account.
     pub fn room(&self, kind: Kind) -> usize {
-        let (budget, side) = (self.flow.budget, kind.is_output());
+        let budget = self.flow.budget;
+        let side = kind.is_output();
         let capacity = budget.capacity();
         let used = budget.held.side(side) + budget.held.side(!side).min(capacity / 4 * 3);
         let of_flow = leaving_an_eighth(capacity.saturating_sub(used), self.flow.held.side(side));
@@ -285,16 +291,20 @@ impl Account {
 
     /// Returns true if a charge may grow from `has` to `wants` bytes.
     fn fits(&self, kind: Kind, has: usize, wants: usize) -> bool {
-        let (budget, more) = (self.flow.budget, wants - has);
+        let budget = self.flow.budget;
+        let more = wants - has;
         let is_largest = || self.flow.held.get(kind).saturating_sub(has) <= wants;
         let is_free = || more <= budget.largest().saturating_sub(budget.held.total());
+
         if more <= FREE_BYTES.saturating_sub(self.used(kind)) {
             return true;
         }
         if !kind.is_output() {
             return more <= self.room(kind);
         }
-        let (holds, least) = (self.flow.held.side(true), *budget.least_waiting.lock());
+
+        let holds = self.flow.held.side(true);
+        let least = *budget.least_waiting.lock();
         let gives_way = holds > budget.capacity() / 16
             && least.is_some_and(|(least, flow)| flow != self.flow.id && holds > least);
         !gives_way && (more <= self.room(kind) || is_largest() && is_free())
@@ -302,8 +312,10 @@ impl Account {
 
     /// Counts and logs a rejection. The client only gets etcd's error, which does not name the limit.
     fn reject(&self, needed: usize) -> ApiError {
-        let (flow, budget) = (&self.flow, self.flow.budget);
+        let flow = &self.flow;
+        let budget = self.flow.budget;
         flow.metrics.rejected.inc();
+
         let mut last = budget.last_warning.lock();
         if last.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
             *last = Some(Instant::now());
@@ -328,22 +340,24 @@ impl Account {
     ///
     /// Checking for a full socket is not enough: with a flow-control window of zero, nothing is written.
     pub(crate) async fn stalled(&self, flows_hold: impl Fn() -> usize) {
-        let (budget, own) = (self.flow.budget, &self.progress);
+        let budget = self.flow.budget;
+        let own = &self.progress;
         let measure = || {
             let of_this = own.shortages.load(SeqCst);
             let of_others = budget.shortages.load(SeqCst) - of_this;
             (own.unsent.load(SeqCst), own.sent.load(SeqCst), of_others)
         };
+
         loop {
             let (unsent_before, sent_before, shortages_before) = measure();
             tokio::time::sleep(STALL_TIME).await;
             let (unsent, sent, shortages) = measure();
+
             let unread = unsent.min(unsent_before);
-            if unread > FREE_BYTES
-                && sent - sent_before < unread.min(STALL_BYTES)
-                && shortages > shortages_before
-                && flows_hold() > budget.capacity() / 16
-            {
+            let has_stopped_reading =
+                unread > FREE_BYTES && sent - sent_before < unread.min(STALL_BYTES);
+            let others_lack_memory = shortages > shortages_before;
+            if has_stopped_reading && others_lack_memory && flows_hold() > budget.capacity() / 16 {
                 return;
             }
         }
@@ -390,15 +404,18 @@ impl Charge {
 
     /// Sets the number of charged bytes, even if that exceeds the budget. Use it for memory that is already allocated.
     pub fn set(&mut self, bytes: usize) {
-        let (account, kind) = (&self.account, self.kind);
+        let account = &self.account;
+        let kind = self.kind;
         let had = std::mem::replace(&mut self.bytes, bytes);
         if bytes == had {
             return;
         }
+
         if self.is_unsent {
             let unsent = &account.progress.unsent;
             unsent.fetch_add(bytes.wrapping_sub(had), SeqCst);
         }
+
         let sum = account.held.replace(kind, had, bytes);
         let [before, after] = [sum, sum - had + bytes].map(|sum| sum.saturating_sub(FREE_BYTES));
         if before != after {
@@ -418,6 +435,7 @@ impl Charge {
             self.set(bytes);
             return Ok(());
         }
+
         self.account.flow.budget.shortages.fetch_add(1, SeqCst);
         self.account.progress.shortages.fetch_add(1, SeqCst);
         // Output that does not fit is tried again, so only input is rejected here.
@@ -434,6 +452,7 @@ impl Charge {
         if needed <= self.bytes.max(SMALL_BYTES) {
             return Ok(());
         }
+
         // The estimate can be far too high, and must not cause a rejection.
         let most = self.account.flow.budget.capacity() / 2;
         self.wanted = expected.min(most).max(needed);
@@ -457,13 +476,14 @@ impl Charge {
     }
 
     async fn wait_in_queue(&mut self, wants: usize) -> Result<(), Error> {
-        let (account, start) = (self.account.clone(), Instant::now());
-        let (budget, (grant, mut granted)) = (account.flow.budget, oneshot::channel());
+        let account = self.account.clone();
+        let start = Instant::now();
+        let budget = account.flow.budget;
+        let (grant, mut granted) = oneshot::channel();
         {
-            let (kind, has) = (self.kind, self.bytes);
             let waiter = Waiter {
-                kind,
-                has,
+                kind: self.kind,
+                has: self.bytes,
                 wants,
                 grant,
             };
@@ -471,8 +491,10 @@ impl Charge {
             queue.push(account.clone(), waiter);
             budget.waiters.store(queue.len(), SeqCst);
         }
+
         // Memory may have been released since the first attempt.
         budget.wake();
+
         let waited = loop {
             if let Ok(more) = timeout(SHRINK_TIME, &mut granted).await {
                 // Release the grant last, so that no other waiter gets its bytes.
@@ -480,10 +502,12 @@ impl Charge {
                 drop(more);
                 break Ok(());
             }
+
             // A small charge may fit although the ones before it do not.
             if self.resize(wants).is_ok() {
                 break Ok(());
             }
+
             let free = budget.largest();
             if wants > free {
                 account.flow.metrics.rejected.inc();
@@ -494,6 +518,7 @@ impl Charge {
                 break Err(account.reject(wants).into());
             }
         };
+
         account.flow.note_wait(start.elapsed());
         waited
     }
