@@ -45,6 +45,7 @@ async fn run_boxed(work: Box<dyn FnOnce() -> AnyValue + Send>) -> AnyValue {
         tokio::task::yield_now().await;
         return work();
     }
+
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,
         Err(lost) => match lost.try_into_panic() {

@@ -20,6 +20,7 @@ static RESERVED: AtomicUsize = AtomicUsize::new(0);
 pub fn set_limit(bytes: Option<u64>) {
     let available = os::available_memory().unwrap_or(u64::MAX);
     let limit = bytes.unwrap_or(available / 4 * 3);
+
     let size = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
     LIMIT.store(size(limit), SeqCst);
     HEADROOM.store(size(headroom(limit, available)), SeqCst);

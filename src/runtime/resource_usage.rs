@@ -32,6 +32,7 @@ pub fn measure() {
     for gauge in [&metrics::PROCESS_MAX_FDS, &metrics::FD_LIMIT] {
         gauge.set(limit);
     }
+
     metrics::PROCESS_VIRTUAL_MAX.set(limit_of(Resource::As) as f64);
     measure_usage();
 }

@@ -92,6 +92,7 @@ impl Supervisor {
             Ok(Err(fault)) => fault,
             Err(_) => Fault::Stopped(format!("the task {name:?} panicked")),
         };
+
         error!(task = name, error = %fault, "a server task failed");
         self.0.failure.send_modify(|first| {
             first.get_or_insert(fault);

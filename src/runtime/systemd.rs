@@ -11,11 +11,13 @@ pub fn notify_init() {
         info!("successfully notified init daemon");
         return;
     };
+
     let path = path.to_string_lossy();
     let address = match path.strip_prefix('@') {
         Some(name) => crate::os::abstract_socket(name),
         None => SocketAddr::from_pathname(path.as_ref()),
     };
+
     let sent = UnixDatagram::unbound()
         .and_then(|socket| socket.send_to_addr(b"READY=1", &address?).map(|_| ()));
     match sent {

@@ -54,12 +54,14 @@ impl Threads {
         signals.thread_unblock()?;
         let monitor = start("monitor".into())?;
         signals.thread_block()?;
+
         let connections = match connections {
             0 | 1 => vec![main.clone()],
             count => (1..=count)
                 .map(|number| start(format!("clients-{number}")))
                 .collect::<io::Result<_>>()?,
         };
+
         Ok(Threads {
             main,
             consensus: start(CONSENSUS.into())?,

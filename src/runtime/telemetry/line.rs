@@ -135,14 +135,17 @@ pub(crate) struct Line {
 
 impl Line {
     pub(crate) fn render(&self, format: Format, when: &str) -> String {
-        let (level, message, rest) = (self.level.name(), &self.fields.message, &self.fields.rest);
+        let level = self.level.name();
+        let message = &self.fields.message;
+        let rest = &self.fields.rest;
         match format {
             Format::Json => {
                 let logger = self
                     .logger
                     .map_or_else(String::new, |name| format!(r#""logger":"{name}","#));
                 let comma = if rest.is_empty() { "" } else { "," };
-                let (caller, message) = (quoted(&self.caller), quoted(message));
+                let caller = quoted(&self.caller);
+                let message = quoted(message);
                 format!(
                     r#"{{"level":"{level}","ts":"{when}",{logger}"caller":{caller},"msg":{message}{comma}{rest}}}"#
                 ) + "\n"
@@ -180,6 +183,7 @@ pub fn pairs(fields: &serde_json::Map<String, serde_json::Value>) -> String {
         }
         other => other.to_string().replace(char::is_control, "?"),
     };
+
     let pairs = BTreeMap::from_iter(fields).into_iter();
     pairs
         .map(|(name, value)| format!(" {name}={}", plain(value)))

@@ -56,6 +56,7 @@ impl Level {
         if text.is_empty() {
             return Some(Info);
         }
+
         let is_it = |name: &&str| *name == text || name.to_uppercase() == text;
         let at = Level::NAMES.iter().position(is_it)?;
         Some(ALL[at])
@@ -134,6 +135,7 @@ fn queue() -> Option<&'static Queue<Rendered>> {
                 });
             }
         };
+
         atexit(flush);
         crate::threads::spawn("logging", work).is_ok()
     });
@@ -149,6 +151,7 @@ fn write_loss(lines: u64) {
         caller: format!("runtime/telemetry/mod.rs:{}", line!()),
         fields,
     };
+
     let rendered = sink().lock().render(&line);
     rendered.iter().for_each(write);
 }
@@ -207,6 +210,7 @@ pub fn configure(options: Options) -> io::Result<()> {
         .iter()
         .map(|name| open(name, options.rotation))
         .collect::<io::Result<Vec<_>>>()?;
+
     *OUTPUTS.lock() = outputs;
     sink().lock().format = options.format;
     LEVEL.store(options.level as u8, Ordering::Relaxed);
@@ -222,15 +226,18 @@ impl tracing::Subscriber for Writer {
         if metadata.is_span() {
             return false;
         }
-        let (level, shown) = (Level::of(metadata), LEVEL.load(Ordering::Relaxed));
+
+        let level = Level::of(metadata);
+        let shown = LEVEL.load(Ordering::Relaxed);
         // Libraries log only warnings and above. openraft logs only errors, unless the level is `debug`, because it
         // warns at every heartbeat to an unreachable member. This server already logs that once.
-        let worth = match metadata.target() {
+        let min_level = match metadata.target() {
             target if target.starts_with("kv") => Level::Debug,
             target if target.starts_with("openraft") && shown > Level::Debug as u8 => Level::Error,
             _ => Level::Warn,
         };
-        metadata.target() == REASON || (level as u8 >= shown && level >= worth)
+        let is_shown = level as u8 >= shown && level >= min_level;
+        metadata.target() == REASON || is_shown
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
@@ -261,6 +268,7 @@ impl tracing::Subscriber for Writer {
             caller: caller(metadata),
             fields,
         };
+
         let is_fatal = line.level > Level::Error;
         let Some(line) = sink().lock().render(&line) else {
             return;
@@ -269,6 +277,7 @@ impl tracing::Subscriber for Writer {
             (Some(queue), bytes) => queue.push(line, bytes),
             (None, _) => write(&line),
         }
+
         // An abort may follow.
         if is_fatal {
             flush();

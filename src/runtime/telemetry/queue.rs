@@ -47,16 +47,20 @@ impl<T> Default for Queue<T> {
 
 impl<T> Queue<T> {
     pub(crate) fn push(&self, line: T, bytes: usize) {
-        let (mut state, start) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let start = Instant::now();
         if state.bytes >= MAX_BYTES {
             state.dropped += 1;
             return;
         }
+
         state.lines.push_back((line, bytes));
         state.bytes += bytes;
         self.changed.notify_all();
+
         if start > state.period + PERIOD {
-            (state.period, state.waited) = (start, Duration::ZERO);
+            state.period = start;
+            state.waited = Duration::ZERO;
         }
         if let Some(left) = PATIENCE.checked_sub(state.waited) {
             self.changed
@@ -76,9 +80,11 @@ impl<T> Queue<T> {
         let mut state = self.state.lock();
         self.changed
             .wait_while(&mut state, |state| state.lines.is_empty());
+
         let (line, bytes) = state.lines.pop_front().expect("it has waited for one");
         let dropped = std::mem::take(&mut state.dropped);
         MutexGuard::unlocked(&mut state, || write(line, dropped));
+
         state.bytes -= bytes;
         self.changed.notify_all();
     }

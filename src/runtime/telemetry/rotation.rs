@@ -94,8 +94,10 @@ impl Rotating {
             renamed => renamed?,
         }
         *self = Rotating::open(&self.path, self.rotation)?;
+
         // Clean up old log files on a separate thread, because compressing them would block the thread that logs.
-        let (path, rotation) = (self.path.clone(), self.rotation);
+        let path = self.path.clone();
+        let rotation = self.rotation;
         let clean_up = move || drop(clean_up(&path, rotation, now));
         // The thread is not joined: it ends when the old log files are cleaned up.
         thread::Builder::new().name("logs".into()).spawn(clean_up)?;
@@ -164,6 +166,7 @@ fn clean_up(path: &Path, rotation: Rotation, now: jiff::Timestamp) -> io::Result
     } else {
         &names.dir
     };
+
     let mut backups: Vec<_> = fs::read_dir(dir)?
         .filter_map(Result::ok)
         .filter_map(|entry| {
@@ -172,6 +175,7 @@ fn clean_up(path: &Path, rotation: Rotation, now: jiff::Timestamp) -> io::Result
         })
         .collect();
     backups.sort_by(|one, other| other.cmp(one));
+
     let now = now.to_zoned_datetime(rotation.zone()).datetime();
     let oldest = now.saturating_sub(jiff::SignedDuration::from_hours(
         24 * i64::from(rotation.max_days),
@@ -180,6 +184,7 @@ fn clean_up(path: &Path, rotation: Rotation, now: jiff::Timestamp) -> io::Result
         let too_many = rotation.max_files > 0 && at >= rotation.max_files;
         let too_old = rotation.max_days > 0 && stamp < oldest;
         let packed = path.extension().is_some_and(|extension| extension == "gz");
+
         // Ignore errors: the next cleanup tries again.
         let _ = match () {
             () if too_many || too_old => fs::remove_file(path),
@@ -199,6 +204,7 @@ fn compress_file(path: &Path) -> io::Result<()> {
         .truncate(true)
         .mode(0o600)
         .open(&packed)?;
+
     let mut encoder = GzEncoder::new(file, Compression::default());
     io::copy(&mut File::open(path)?, &mut encoder)?;
     encoder.finish()?.sync_all()?;

@@ -93,6 +93,7 @@ fn send_to_journal(socket: &UnixDatagram, line: &Rendered) -> io::Result<()> {
     let datagram = format!(
         "PRIORITY={priority}\nSYSLOG_IDENTIFIER={program}\nPACKAGE={package}\nMESSAGE={text}"
     );
+
     socket
         .send(datagram.as_bytes())
         .map(|_| ())
@@ -125,7 +126,8 @@ impl Repeats {
         let text = [&[line.level as u8], line.fields.message.as_bytes()].concat();
         let (seen, count) = &mut self.slots[crc32c::crc32c(&text) as usize % Repeats::SLOTS];
         if *seen != second {
-            (*seen, *count) = (second, 0);
+            *seen = second;
+            *count = 0;
         }
         *count += 1;
         *count <= Repeats::FIRST || (*count - Repeats::FIRST).is_multiple_of(Repeats::THEN_EVERY)

@@ -66,10 +66,13 @@ impl tracing::Subscriber for Writer {
             caller: caller(metadata),
             fields: Fields::default(),
         };
+
         if metadata.target() == CLIENT && self.format == Format::Json {
-            (line.logger, line.caller) = (Some(self.client), CLIENT_CALLER.into());
+            line.logger = Some(self.client);
+            line.caller = CLIENT_CALLER.into();
         }
         line.fields.is_spaced = self.format == Format::Console;
+
         event.record(&mut line.fields);
         write(&line, self.format);
     }
