@@ -190,6 +190,7 @@ impl Outbox {
         queue.granted = 0;
         let fits = queue.charge.resize(total).is_ok();
         drop(queue);
+
         if !fits {
             self.park(bytes);
         }
@@ -208,7 +209,8 @@ impl Outbox {
     /// Gives up the memory that the stream was granted or waits for.
     pub fn release(&self) {
         let mut queue = self.queue.lock();
-        (queue.granted, queue.waiting) = (0, None);
+        queue.granted = 0;
+        queue.waiting = None;
         queue.update_charge();
     }
 
@@ -223,7 +225,8 @@ impl Outbox {
     /// Ends the stream with `status` after the queued responses.
     pub fn end(&self, status: Status) {
         let mut queue = self.queue.lock();
-        (queue.is_open, queue.end) = (false, Some(status));
+        queue.is_open = false;
+        queue.end = Some(status);
         wake(&mut queue.reader);
     }
 
@@ -238,31 +241,38 @@ impl Outbox {
             if !queue.is_open {
                 return Poll::Ready(queue.end.take().map(Err));
             }
+
             if let Some(waiting) = &mut queue.waiting
                 && let Poll::Ready(grant) = waiting.as_mut().poll(cx)
             {
-                (queue.granted, queue.waiting) = (grant.bytes(), None);
+                queue.granted = grant.bytes();
+                queue.waiting = None;
                 queue.charge = grant;
                 wake(&mut queue.on_ready);
             }
             queue.reader = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let (mut frames, mut size) = (Vec::new(), 0);
+
+        let mut frames = Vec::new();
+        let mut size = 0;
         while let Some(next) = queue.frames.front()
             && (frames.is_empty() || size + next.size() <= bytes)
         {
             size += next.size();
             frames.extend(queue.frames.pop_front());
         }
+
         // Free the slots of a burst, because only the queued responses are charged.
         let needed = queue.frames.len().max(LIGHT_FRAMES);
         if queue.frames.capacity() > 4 * needed {
             queue.frames.shrink_to(needed);
         }
+
         queue.bytes -= size + frames.len() * FRAME_OVERHEAD;
         queue.update_charge();
         metrics::PENDING_EVENTS.sub(count_events(&frames));
+
         if queue.has_capacity() {
             wake(&mut queue.on_capacity);
         }

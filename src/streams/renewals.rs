@@ -44,8 +44,11 @@ pub fn in_order<T, F: Future<Output = Result<T, Status>>>(
     // Do not yield after 128 messages: the connection would receive frames faster than they are taken.
     let mut ids = Box::pin(ids);
     let ids = stream::poll_fn(move |cx| unconstrained(ids.next()).poll_unpin(cx));
-    let (mut ids, mut failure) = (Some(ids), None);
-    let (mut waiting, mut running) = (VecDeque::new(), FuturesOrdered::new());
+    let mut ids = Some(ids);
+    let mut failure = None;
+    let mut waiting = VecDeque::new();
+    let mut running = FuturesOrdered::new();
+
     stream::poll_fn(move |cx| {
         loop {
             while running.len() < MAX_RUNNING
@@ -53,19 +56,25 @@ pub fn in_order<T, F: Future<Output = Result<T, Status>>>(
             {
                 running.push_back(renew(id));
             }
+
             if waiting.is_empty() {
                 waiting = VecDeque::new();
             }
             charge.set(waiting.capacity() * size_of::<i64>());
+
             let has_room = waiting.is_empty()
                 || waiting.len() < MAX_WAITING && charge.account().room(Kind::Requests) > 0;
             let ids_to_read = ids.as_mut().filter(|_| has_room);
             match ids_to_read.map(|ids| ids.poll_next_unpin(cx)) {
                 Some(Poll::Ready(Some(Ok(id)))) => waiting.push_back(id),
-                Some(Poll::Ready(end)) => (ids, failure) = (None, end.and_then(Result::err)),
+                Some(Poll::Ready(end)) => {
+                    ids = None;
+                    failure = end.and_then(Result::err);
+                }
                 Some(Poll::Pending) | None => break,
             }
         }
+
         match running.poll_next_unpin(cx) {
             Poll::Ready(None) if ids.is_none() => Poll::Ready(failure.take().map(Err)),
             Poll::Ready(None) => Poll::Pending,

@@ -106,13 +106,17 @@ impl Frame {
         if self.size() < limit {
             return vec![self];
         }
+
         let piece = Frame {
             fragment: true,
             events: Events::None,
             ..self.clone()
         };
         let empty = piece.size();
-        let (mut pieces, mut gathered, mut size) = (Vec::new(), Vec::new(), empty);
+
+        let mut pieces = Vec::new();
+        let mut gathered = Vec::new();
+        let mut size = empty;
         for event in events {
             if size + event.len() >= limit && !gathered.is_empty() {
                 pieces.push(Frame {
@@ -124,6 +128,7 @@ impl Frame {
             size += event.len();
             gathered.push(event.clone());
         }
+
         pieces.push(Frame {
             fragment: false,
             events: Events::new(gathered),
@@ -143,6 +148,7 @@ impl Frame {
         if self.fragment {
             small.put_slice(FRAGMENT);
         }
+
         match self.events {
             Events::None => {}
             Events::One(event) => out.share(event),

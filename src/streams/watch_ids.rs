@@ -34,6 +34,7 @@ impl WatchIds {
         if wanted != 0 {
             return (!is_taken(wanted)).then_some(wanted);
         }
+
         while is_taken(self.next) {
             self.next += 1;
         }
