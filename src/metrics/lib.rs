@@ -294,6 +294,7 @@ impl ClientMetrics {
         let known = &mut KNOWN.lock()[usize::from(is_address)];
         let is_known =
             known.contains(client) || known.len() < MAX_CLIENTS && known.insert(client.into());
+
         let labels = [if is_known { client } else { "others" }, priority];
         ClientMetrics {
             calls: CLIENT_CALLS.with_label_values(&labels),
@@ -339,6 +340,7 @@ fn write(mut families: Vec<prometheus::proto::MetricFamily>) -> String {
             as_counter(family);
         }
     }
+
     let mut out = Vec::new();
     TextEncoder::new()
         .encode(&families, &mut out)
@@ -353,6 +355,7 @@ fn as_counter(family: &mut prometheus::proto::MetricFamily) {
         counter.set_value(metric.get_gauge().get_value());
         metric.set_counter(counter);
     }
+
     family.set_field_type(prometheus::proto::MetricType::COUNTER);
     family.set_metric(metrics);
 }
