@@ -45,6 +45,7 @@ impl Changes {
             // Inserting into the list would shift its changes each time. This way, each change moves only once.
             Err(_) => self.map.extend(self.tail.drain(..)),
         }
+        debug_assert!(self.tail.first().is_none_or(|(first, _)| key < *first));
         self.map.insert(key, value)
     }
 }

@@ -123,6 +123,12 @@ pub(super) struct Index {
 
 impl Index {
     pub(super) fn add_file(&mut self, sequence: u64, path: &Path, bytes: u64) {
+        debug_assert!(
+            self.files
+                .back()
+                .is_none_or(|last| last.sequence + 1 == sequence),
+            "gap in the segments"
+        );
         self.files.push_back(SegmentFile {
             sequence,
             path: path.to_path_buf(),
@@ -163,6 +169,10 @@ impl Index {
 
         self.slots.push_back(slot);
         let file = self.files.back_mut().expect("the log has a segment");
+        debug_assert_eq!(
+            slot.segment, file.sequence as u32,
+            "a new entry is in the last segment"
+        );
         file.highest = file.highest.max(Some(index));
         file.bytes = file.bytes.max(slot.end() as u64);
     }
