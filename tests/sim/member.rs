@@ -20,10 +20,10 @@ use kv_raft::{
 };
 use kv_server::testing::embedded;
 use kv_server::testing::embedded::Embedded;
+use kv_service::Store;
 use kv_state::mvcc::EventType;
 use kv_storage::disk::Disk;
 use kv_storage::testing::sim_disk::SimDisk;
-use kv_store::Store;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

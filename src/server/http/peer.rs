@@ -16,7 +16,7 @@ use kv_net::{Remote, RequestBody, Url};
 use kv_raft::{Identity, LeaseService, LogJoin, Wire};
 use kv_runtime::task::Tracker;
 use kv_runtime::threads::run_on;
-use kv_store::Store;
+use kv_service::Store;
 use prost::Message;
 use serde_json::{Value, json};
 use tracing::debug;

@@ -15,13 +15,13 @@ use kv_overload::testing::accounts;
 use kv_raft::testing::Held;
 use kv_runtime::blocking::blocking;
 use kv_runtime::testing::wait::until;
+use kv_service::Store;
 use kv_state::auth::Caller;
 use kv_state::lease::LeaseId;
 use kv_state::machine::Command;
 use kv_state::mvcc::record;
 use kv_storage::tables::SLOW_READ_RECORDS;
 use kv_storage::testing::sim_disk::SimDisk;
-use kv_store::Store;
 use prost::Message;
 
 use super::*;

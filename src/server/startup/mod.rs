@@ -30,10 +30,10 @@ use kv_runtime::signals::{ShutdownCause, Signals};
 use kv_runtime::telemetry::raw;
 use kv_runtime::threads::Threads;
 use kv_runtime::{resource_usage, task, telemetry};
+use kv_service::Store;
 use kv_state::machine;
 use kv_storage::disk;
 use kv_storage::disk::RealDisk;
-use kv_store::Store;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 

@@ -13,7 +13,7 @@ use kv_runtime::notify_init;
 use kv_runtime::supervisor::{Group, Tasks};
 use kv_runtime::task::Tracker;
 use kv_runtime::telemetry::raw;
-use kv_store::Store;
+use kv_service::Store;
 use tokio::sync::watch;
 use tracing::{info, warn};
 

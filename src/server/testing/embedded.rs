@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use kv_base::Fault;
 use kv_raft::Node;
-use kv_store::Store;
+use kv_service::Store;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::config::Config;

@@ -8,11 +8,11 @@ use kv_net::Remote;
 use kv_raft::testing::Alone;
 use kv_raft::{Environment, Node, Options};
 use kv_runtime::testing::manual_clock::ManualClock;
+use kv_service::Store;
 use kv_state::auth::Caller;
 use kv_state::machine;
 use kv_state::machine::Command;
 use kv_storage::disk::{Disk, RealDisk};
-use kv_store::Store;
 
 use crate::call::Call;
 use crate::config::tests::config;

@@ -280,7 +280,7 @@ async fn reclaim_all(
 
             let slice = Instant::now();
             let records = limits.records.min(DELETIONS_PER_FLUSH - unflushed);
-            let (progress, deleted) = kv_store::reclaim_slice(node, records);
+            let (progress, deleted) = kv_service::reclaim_slice(node, records);
             let finished = node.query_local(|machine| machine.store.compaction_finished());
             unflushed += deleted;
             metrics::DB_COMPACTION_PAUSE.observe(slice.elapsed().as_secs_f64() * 1e3);

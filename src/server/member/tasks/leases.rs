@@ -200,7 +200,7 @@ mod tests {
     use crate::testing::single_member::{server, with_member};
 
     /// Grants lease 7 with a TTL of 100 s.
-    async fn grant(node: &kv_store::Store) {
+    async fn grant(node: &kv_service::Store) {
         let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 100 });
         let granted = node.propose(grant, Caller::default()).await;
         granted.expect("granted");

@@ -20,9 +20,9 @@ use kv_raft::{
 };
 use kv_runtime::clock::{Clock, RealClock};
 use kv_runtime::testing::wait::{retry, until};
+use kv_service::Store;
 use kv_state::auth::{Caller, Who};
 use kv_state::machine::command::Quota;
-use kv_store::Store;
 use parking_lot::Mutex;
 
 use super::*;
