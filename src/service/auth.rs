@@ -8,9 +8,9 @@ use kv_api::error::{ApiError, Error};
 use kv_state::auth::{Access, Who, tokens};
 use kv_state::machine::Machine;
 
-use crate::Store;
+use crate::DataService;
 
-impl Store {
+impl DataService {
     /// Returns true if authentication is enabled on this member.
     pub fn is_auth_enabled(&self) -> bool {
         self.node.machine().auth.is_enabled()

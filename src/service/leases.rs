@@ -19,9 +19,9 @@ use kv_state::lease::{LeaseId, Leases, Renewal};
 use kv_state::machine::Command;
 use parking_lot::Mutex;
 
-use crate::Store;
+use crate::DataService;
 
-/// The forwarded renewals that timed out on this member, with their term and auth epoch. See [`Store::scan_leases`].
+/// The forwarded renewals that timed out on this member, with their term and auth epoch. See [`DataService::scan_leases`].
 #[derive(Default)]
 pub(crate) struct LateRenewals(Mutex<BTreeMap<LeaseId, (u64, u64)>>);
 
@@ -41,7 +41,7 @@ impl LateRenewals {
     }
 }
 
-impl Store {
+impl DataService {
     /// Renews a lease, if the user may write all of its keys. An unknown lease has a TTL of 0. Returns `None` if the
     /// users or roles have changed: identify the user again, and retry.
     pub async fn renew(&self, who: &Who, id: LeaseId) -> Result<Option<i64>, Error> {
@@ -179,7 +179,7 @@ impl Store {
     }
 }
 
-impl LeaseService for Store {
+impl LeaseService for DataService {
     async fn renew_here(&self, renewal: &kvpb::Renewal) -> Result<LeaseKeepAliveResponse, Error> {
         let node = &self.node;
         let id = LeaseId(renewal.id);

@@ -1,6 +1,6 @@
 //! Serves keys, leases, users and the v2 tree to the services of a member, on top of consensus.
 //!
-//! A [`Store`] checks the permissions of a request, and reserves its memory. It then reads the state machine, or proposes
+//! A [`DataService`] checks the permissions of a request, and reserves its memory. It then reads the state machine, or proposes
 //! a command to its [`Node`].
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
@@ -42,7 +42,7 @@ const MIN_DISK_THREADS: usize = 4;
 
 /// Reads and changes the data for a service. All results are owned values, so a service never holds the store's lock.
 #[derive(Clone)]
-pub struct Store {
+pub struct DataService {
     node: Node,
     shared: Arc<Shared>,
 }
@@ -51,7 +51,7 @@ pub struct Store {
 struct Shared {
     /// The threads that read from the disk for clients.
     disk: Workers,
-    /// Loads of few values use these threads too, until this uptime in microseconds: see [`Store::load`].
+    /// Loads of few values use these threads too, until this uptime in microseconds: see [`DataService::load`].
     diverted_until: AtomicU64,
     growth: GrowthLimit,
     quota: QuotaAlarm,
@@ -64,9 +64,9 @@ struct Shared {
     missed_soon: AtomicU64,
 }
 
-impl Store {
-    /// Creates the only store of `node`, and starts the task that raises its NOSPACE alarm.
-    pub fn new(node: Node) -> Store {
+impl DataService {
+    /// Creates the only data service of `node`, and starts the task that raises its NOSPACE alarm.
+    pub fn new(node: Node) -> DataService {
         let processors = thread::available_parallelism().map_or(1, NonZero::get);
         let shared = Arc::new(Shared {
             disk: Workers::new(processors.max(MIN_DISK_THREADS)),
@@ -77,13 +77,13 @@ impl Store {
             missed: AtomicU64::new(0),
             missed_soon: AtomicU64::new(0),
         });
-        let answers = node.take_over_quota().expect("a node has one store");
-        let store = Store { node, shared };
+        let answers = node.take_over_quota().expect("a node has one data service");
+        let data = DataService { node, shared };
 
-        let Store { node, shared } = store.clone();
+        let DataService { node, shared } = data.clone();
         let alarms = async move { shared.quota.raise_alarms(&node, answers).await };
-        store.node.tasks().spawn("space alarms", alarms);
-        store
+        data.node.tasks().spawn("space alarms", alarms);
+        data
     }
 
     pub fn node(&self) -> &Node {

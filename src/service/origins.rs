@@ -13,9 +13,9 @@ use kv_state::auth::Who;
 use kv_state::machine::Machine;
 use kv_state::mvcc::origin::Moment;
 
-use crate::Store;
+use crate::DataService;
 
-impl Store {
+impl DataService {
     /// Returns the origin of each change, if the user may read all their keys. Also returns the store's revision.
     pub async fn origins(
         &self,
@@ -64,7 +64,7 @@ impl Store {
         self.shared.disk.run(client, read).await
     }
 
-    /// Like [`Store::moment`], but for this member's own use: it checks no permissions, and does not queue behind client
+    /// Like [`DataService::moment`], but for this member's own use: it checks no permissions, and does not queue behind client
     /// requests.
     pub async fn own_moment(&self, time_ms: i64) -> Result<Moment, Error> {
         let timeline = self.node.query(|machine| machine.store.timeline()).await?;

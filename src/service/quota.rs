@@ -13,7 +13,7 @@ use tracing::warn;
 pub(crate) struct QuotaAlarm {
     /// The permit to flush the tables and check the quota again, before the alarm is raised.
     checks: Arc<Semaphore>,
-    /// See [`Store::rejected_bytes`](crate::Store::rejected_bytes).
+    /// See [`DataService::rejected_bytes`](crate::DataService::rejected_bytes).
     pub(crate) rejected_bytes: AtomicU64,
 }
 

@@ -22,7 +22,7 @@ use kv_state::mvcc::{Chunks, Found, RangeScan, Stored, Values, txn};
 use kv_storage::tables::SLOW_READ_RECORDS;
 use prost::Message;
 
-use crate::Store;
+use crate::DataService;
 
 /// The estimated memory in bytes that each key takes in a response.
 const KEY_BYTES: usize = 128;
@@ -58,7 +58,7 @@ async fn restart(error: Error, memory: &mut Charge) -> Result<(), Error> {
 
 /// The state of a running `RangeStream` call, which returns a range in chunks.
 pub struct RangeStream {
-    store: Store,
+    data: DataService,
     chunks: Chunks,
     /// The memory in bytes that is needed to build one chunk of the response.
     most: usize,
@@ -75,26 +75,26 @@ impl RangeStream {
     ) -> Result<(Encoded, Charge, Option<RangeStream>), Error> {
         tokio::task::yield_now().await;
         self.memory.wait(self.most).await?;
-        while self.chunks.step(&self.store.node.machine().store)? {
+        while self.chunks.step(&self.data.node.machine().store)? {
             tokio::task::yield_now().await;
         }
 
-        let store = self.store.clone();
+        let data = self.data.clone();
         let missing = self.chunks.missing();
         let header = header(self.chunks.began_at());
         let account = self.memory.account().clone();
         let encode = move || {
-            let chunk = self.chunks.encode(&**self.store.node.tables(), &header)?;
+            let chunk = self.chunks.encode(&**self.data.node.tables(), &header)?;
             let mut memory = self.memory.account().charge(Kind::Responses);
             memory.set(chunk.message().len());
             self.memory.set(SMALL_BYTES);
             Ok((chunk, memory, (!self.chunks.is_done()).then_some(self)))
         };
-        store.load(&account, missing, encode).await
+        data.load(&account, missing, encode).await
     }
 }
 
-impl Store {
+impl DataService {
     /// Answers a Range request, and charges the response to `memory`. `observe` receives the duration of the read
     /// without waiting time, and the number of keys (`None` if the read was rejected).
     pub async fn range(
@@ -185,7 +185,7 @@ impl Store {
         let mut chunks = node.machine().range_stream(who, request, longest)?;
         let most = chunks.limit(BUDGET.capacity() / STREAM_FRACTION);
         Ok(RangeStream {
-            store: self.clone(),
+            data: self.clone(),
             chunks,
             most,
             memory,

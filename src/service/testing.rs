@@ -1,13 +1,13 @@
-//! Lets a test use a [`Store`] as the whole member.
+//! Lets a test use a [`DataService`] as the whole member.
 
 use std::ops::Deref;
 
 use kv_raft::Node;
 use kv_raft::testing::cluster::TestMember;
 
-use crate::Store;
+use crate::DataService;
 
-impl Deref for Store {
+impl Deref for DataService {
     type Target = Node;
 
     fn deref(&self) -> &Node {
@@ -15,9 +15,9 @@ impl Deref for Store {
     }
 }
 
-impl TestMember for Store {
-    fn on(node: Node) -> Store {
-        Store::new(node)
+impl TestMember for DataService {
+    fn on(node: Node) -> DataService {
+        DataService::new(node)
     }
 
     fn node(&self) -> &Node {

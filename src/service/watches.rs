@@ -6,7 +6,7 @@
 //! A read index would not do. It is taken after the request, so it can cover a write that the client has sent without
 //! waiting for the watch.
 
-use crate::Store;
+use crate::DataService;
 
 /// The state of this member when a watch request arrived.
 #[derive(Clone, Copy, Debug)]
@@ -22,7 +22,7 @@ impl WatchArrival {
     }
 }
 
-impl Store {
+impl DataService {
     /// Captures this member's state for a watch request. Must be called as soon as the request has been read.
     pub fn arrival(&self) -> WatchArrival {
         WatchArrival {

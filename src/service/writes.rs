@@ -12,7 +12,7 @@ use kv_state::machine::command::Class;
 use kv_state::machine::{Command, Machine, Reply, Unfilled, command};
 use kv_state::mvcc;
 
-use crate::{Store, capacity};
+use crate::{DataService, capacity};
 
 /// Comparing a key of a range takes about as long as copying this many bytes.
 const COMPARED_KEY_BYTES: usize = 64;
@@ -30,7 +30,7 @@ fn deletes_range(command: &Command) -> bool {
     }
 }
 
-impl Store {
+impl DataService {
     /// Proposes a client's command, unless the early permission check rejects it. A rejected command needs no log entry.
     pub async fn write(
         &self,
@@ -73,13 +73,13 @@ impl Store {
         Ok(())
     }
 
-    /// Like [`Store::write`] without the early check, for a command that the member makes, possibly on a client's behalf.
+    /// Like [`DataService::write`] without the early check, for a command that the member makes, possibly on a client's behalf.
     pub async fn propose(&self, command: Command, caller: Caller) -> Result<Reply, Error> {
         let mut memory = self.node.account().charge(Kind::Responses);
         self.propose_for(command, caller, &mut memory).await
     }
 
-    /// Like [`Store::propose`], for a client. The size of the reply is charged to `memory`.
+    /// Like [`DataService::propose`], for a client. The size of the reply is charged to `memory`.
     pub(crate) async fn propose_for(
         &self,
         command: Command,

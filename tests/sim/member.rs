@@ -20,7 +20,7 @@ use kv_raft::{
 };
 use kv_server::testing::embedded;
 use kv_server::testing::embedded::Embedded;
-use kv_service::Store;
+use kv_service::DataService;
 use kv_state::mvcc::EventType;
 use kv_storage::disk::Disk;
 use kv_storage::testing::sim_disk::SimDisk;
@@ -464,7 +464,7 @@ impl Server {
 
     /// Runs the server until it exits, and returns the reason.
     async fn run(&self, mut inside: Embedded, repair: &Repair) -> String {
-        let node = inside.store().node().clone();
+        let node = inside.data().node().clone();
         let id = node.identity().member_id;
         if self.forgotten.contains(&id) {
             self.recorder.report_violation(format!(
@@ -476,7 +476,7 @@ impl Server {
         self.running.lock().insert(self.host, node.clone());
         let (waiting, mut clients) = mpsc::unbounded_channel();
         tokio::spawn(accept(
-            inside.store().clone(),
+            inside.data().clone(),
             self.arrivals.clone(),
             waiting,
         ));
@@ -556,7 +556,7 @@ fn is_meant_for(arrival: &Arrival, own: Identity) -> bool {
 }
 
 /// Serves peer connections, and queues client connections.
-async fn accept(node: Store, arrivals: Arrivals, waiting: mpsc::UnboundedSender<End>) {
+async fn accept(node: DataService, arrivals: Arrivals, waiting: mpsc::UnboundedSender<End>) {
     let mut arrivals = arrivals.lock().await;
     while let Some(arrival) = arrivals.recv().await {
         if arrival.purpose == CLIENT {

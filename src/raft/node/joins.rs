@@ -13,7 +13,7 @@ use kv_api::kvpb::joined::Obstacle;
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{Join, MemberChange};
 use kv_state::cluster::Cluster;
-use kv_state::v2::store::auth_path;
+use kv_state::v2::tree::auth_path;
 use kv_text::format_duration;
 use tracing::{info, warn};
 

@@ -139,7 +139,7 @@ impl Call {
             on_behalf_of: Some(self.who.name().to_string()),
             ..self.caller()
         };
-        self.member.store.propose(command, caller).await
+        self.member.data.propose(command, caller).await
     }
 
     /// Proposes a command, unless the early permission check rejects it. A rejected command needs no log entry.
@@ -148,7 +148,7 @@ impl Call {
         command: Command,
     ) -> impl Future<Output = Result<Reply, Error>> {
         let caller = self.caller();
-        self.member.store.write(command, caller, &mut self.memory)
+        self.member.data.write(command, caller, &mut self.memory)
     }
 
     /// Fails and raises a NOSPACE alarm if `cost` more bytes would exceed the quota.
@@ -157,9 +157,9 @@ impl Call {
         cost: u64,
         command: impl Fn() -> Command,
     ) -> impl Future<Output = Result<(), Error>> {
-        let store = &self.member.store;
+        let data = &self.member.data;
         let quota = self.member.config.quota.limit();
-        store.check_space(&self.who, cost, quota, command)
+        data.check_space(&self.who, cost, quota, command)
     }
 }
 
@@ -240,7 +240,7 @@ impl Member {
         if method.access() != Access::RootUpToDate {
             self.node.read_index().await?;
         }
-        if self.store.check_root(who)? || is_v2_root(self, credentials).await {
+        if self.data.check_root(who)? || is_v2_root(self, credentials).await {
             Ok(())
         } else {
             Err(Unlisted::NeedsV2Root.into())
@@ -259,16 +259,16 @@ impl Member {
             method,
             Authenticate | HealthCheck | HealthList | HealthWatch
         );
-        if is_open || !self.store.needs_user(credentials.token()) {
+        if is_open || !self.data.needs_user(credentials.token()) {
             return Ok(Who::Anonymous);
         }
 
         let who = Box::pin(self.identify(credentials)).await?;
         match method.access() {
             Access::Anyone | Access::PerRequest => {}
-            Access::User => self.store.allow_user(&who).await?,
-            Access::Root => self.store.allow_root(&who).await?,
-            Access::RootUpToDate => self.store.check_root(&who).map(drop)?,
+            Access::User => self.data.allow_user(&who).await?,
+            Access::Root => self.data.allow_root(&who).await?,
+            Access::RootUpToDate => self.data.check_root(&who).map(drop)?,
         }
         Ok(who)
     }
@@ -299,7 +299,7 @@ impl Member {
 
     /// Verifies credentials, and returns their user.
     pub(crate) async fn identify(&self, credentials: &Credentials) -> Result<Who, Error> {
-        if !self.store.needs_user(credentials.token()) {
+        if !self.data.needs_user(credentials.token()) {
             return Ok(Who::Anonymous);
         }
 
@@ -310,7 +310,7 @@ impl Member {
 
         let known = match &self.logins.tokens {
             Tokens::Off => None,
-            Tokens::Simple => self.store.bearer(token).await?,
+            Tokens::Simple => self.data.bearer(token).await?,
             Tokens::Signed(jwt) => {
                 let now = self.node.clock().wall_ms();
                 if jwt.has_seen(token) {
@@ -327,7 +327,7 @@ impl Member {
         };
 
         // While authentication is disabled, an unknown token is not an error: the client is anonymous.
-        let anonymous = || (!self.store.is_auth_enabled()).then_some(Who::Anonymous);
+        let anonymous = || (!self.data.is_auth_enabled()).then_some(Who::Anonymous);
         Ok(known.or_else(anonymous).ok_or(ApiError::InvalidAuthToken)?)
     }
 }

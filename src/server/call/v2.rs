@@ -9,7 +9,7 @@ use http::HeaderValue;
 use kv_net::Remote;
 use kv_overload::Account;
 use kv_state::auth::Secret;
-use kv_state::v2::store::auth_path;
+use kv_state::v2::tree::auth_path;
 use serde::{Deserialize, Serialize};
 
 use super::Credentials;

@@ -92,14 +92,14 @@ pub(crate) async fn user_get(
     request: AuthUserGetRequest,
 ) -> Result<AuthUserGetResponse> {
     let query = |machine: &Machine| machine.user_get(&call.who, &request.name);
-    let roles = call.member.store.read(query).await?;
+    let roles = call.member.data.read(query).await?;
     let header = Some(call.member.header());
     Ok(AuthUserGetResponse { header, roles })
 }
 
 pub(crate) async fn user_list(call: &Call, _: AuthUserListRequest) -> Result<AuthUserListResponse> {
     let query = |machine: &Machine| machine.user_list(&call.who);
-    let users = call.member.store.read(query).await?;
+    let users = call.member.data.read(query).await?;
     let header = Some(call.member.header());
     Ok(AuthUserListResponse { header, users })
 }
@@ -109,14 +109,14 @@ pub(crate) async fn role_get(
     request: AuthRoleGetRequest,
 ) -> Result<AuthRoleGetResponse> {
     let query = |machine: &Machine| machine.role_get(&call.who, &request.role);
-    let perm = call.member.store.read(query).await?;
+    let perm = call.member.data.read(query).await?;
     let header = Some(call.member.header());
     Ok(AuthRoleGetResponse { header, perm })
 }
 
 pub(crate) async fn role_list(call: &Call, _: AuthRoleListRequest) -> Result<AuthRoleListResponse> {
     let query = |machine: &Machine| machine.role_list(&call.who);
-    let roles = call.member.store.read(query).await?;
+    let roles = call.member.data.read(query).await?;
     let header = Some(call.member.header());
     Ok(AuthRoleListResponse { header, roles })
 }
@@ -167,7 +167,7 @@ async fn issue_token(call: &Call, name: String, revision: u64) -> Result<String,
             };
             let simple_token = random_letters();
             let command = Command::Authenticate(kvpb::AuthenticateRequest { name, simple_token });
-            let reply = call.member.store.propose(command, caller).await?;
+            let reply = call.member.data.propose(command, caller).await?;
             Ok(expect_reply!(reply, Authenticate))
         }
     }

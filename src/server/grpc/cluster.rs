@@ -38,7 +38,7 @@ fn members(call: &Call) -> Vec<Member> {
 
 /// Changes the membership and returns the new member list. The permission is checked only here, not at apply.
 async fn change(call: &Call, change: Change, new_id: u64) -> Result<Vec<Member>> {
-    call.member.store.require_root(&call.who).await?;
+    call.member.data.require_root(&call.who).await?;
 
     let removed = match &change {
         Change::Remove(request) => Some(request.id),

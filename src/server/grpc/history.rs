@@ -8,7 +8,7 @@ use crate::call::Call;
 pub(crate) async fn origins(call: &Call, request: OriginsRequest) -> Result<OriginsResponse> {
     let member = &call.member;
     let client = call.account();
-    let found = member.store.origins(&call.who, &request.changes, client);
+    let found = member.data.origins(&call.who, &request.changes, client);
     let (origins, revision) = found.await?;
     let header = Some(member.header_at(revision));
     Ok(OriginsResponse { header, origins })
@@ -20,7 +20,7 @@ pub(crate) async fn revision_at(
 ) -> Result<RevisionAtResponse> {
     let member = &call.member;
     let client = call.account();
-    let moment = member.store.moment(&call.who, request.wall_time_ms, client);
+    let moment = member.data.moment(&call.who, request.wall_time_ms, client);
     let moment = moment.await?;
     Ok(RevisionAtResponse {
         header: Some(member.header_at(moment.newest)),

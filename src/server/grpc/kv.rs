@@ -66,7 +66,7 @@ async fn read(call: &mut Call, request: &RangeRequest) -> Result<Found, Error> {
 
     let observe = |took, count| note_range(member, request, took, count);
     member
-        .store
+        .data
         .range(&call.who, request, &mut call.memory, observe)
         .await
 }
@@ -89,7 +89,7 @@ pub(crate) async fn range_stream(
 
     let member = call.member;
     let chunks = member
-        .store
+        .data
         .range_stream(&call.who, &request, call.memory)
         .await?;
 
@@ -160,9 +160,9 @@ pub(crate) async fn txn(call: &mut Call, request: TxnRequest) -> Result<TxnRespo
         let _decoded = call
             .account()
             .try_charge(Kind::Requests, request.allocated_bytes())?;
-        let store = &call.member.store;
+        let data = &call.member.data;
         let memory = &mut call.memory;
-        store.read_txn(&call.who, &request, memory).await?
+        data.read_txn(&call.who, &request, memory).await?
     } else {
         expect_reply!(call.submit(Command::Txn(request)).await?, Txn)
     };
@@ -188,7 +188,7 @@ pub(crate) async fn compact(
         // Check the permission now: `--keep-history` may postpone the compaction, which then runs without a check.
         let command = Command::Compaction(request);
         let check = |machine: &Machine| machine.check_access(&call.who, &command);
-        member.store.read(check).await?;
+        member.data.read(check).await?;
     }
 
     let Some(revision) = keep_history::limit(member, request.revision).await? else {
@@ -205,7 +205,7 @@ pub(crate) async fn compact(
         Ok(_) => Some(request.revision),
         // If the revision is already compacted, the request fails. With `physical`, it first waits until the compacted
         // records are deleted.
-        Err(Error::Api(ApiError::Compacted)) => Some(member.store.compacted()),
+        Err(Error::Api(ApiError::Compacted)) => Some(member.data.compacted()),
         Err(_) => None,
     };
     if let Some(revision) = revision.filter(|_| request.physical) {
@@ -254,8 +254,8 @@ mod tests {
             };
             let [account] = accounts(100 << 20);
             let (who, mut memory) = (Who::Anonymous, account.charge(Kind::Responses));
-            let store = node;
-            let mut pending = Box::pin(store.read_txn(&who, &request, &mut memory));
+            let data = node;
+            let mut pending = Box::pin(data.read_txn(&who, &request, &mut memory));
             assert!(pending.as_mut().now_or_never().is_none());
             assert!(account.used(Kind::Responses) >= 500_000);
             assert_eq!(pending.await.expect("readable").responses.len(), 2);
@@ -274,8 +274,8 @@ mod tests {
                 ..RangeRequest::default()
             };
             let (who, memory) = (Who::Anonymous, node.account().charge(Kind::Responses));
-            let store = node;
-            let mut pending = Box::pin(store.range_stream(&who, &request, memory));
+            let data = node;
+            let mut pending = Box::pin(data.range_stream(&who, &request, memory));
             assert!(pending.as_mut().now_or_never().is_none());
             assert!(pending.await.is_ok());
         })

@@ -62,9 +62,9 @@ pub(crate) async fn time_to_live(
     call: &mut Call,
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse> {
-    let store = &call.member.store;
+    let data = &call.member.data;
     let memory = &mut call.memory;
-    Ok(store.time_to_live(&call.who, request, memory).await?)
+    Ok(data.time_to_live(&call.who, request, memory).await?)
 }
 
 pub(crate) async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse> {
@@ -76,7 +76,7 @@ pub(crate) async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<Lease
     } = call;
 
     // Check the user first, because an anonymous client must not reserve memory.
-    member.store.allow_user(who).await?;
+    member.data.allow_user(who).await?;
 
     let count = member.node.machine().lessor.len();
     if memory.reserve(count * LISTED_BYTES, 0).is_err() {
@@ -85,7 +85,7 @@ pub(crate) async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<Lease
 
     // A list that is sorted on this thread takes about as long as a step of a range read.
     memory.account().next_step().await;
-    let (leases, revision) = member.store.leases(who)?;
+    let (leases, revision) = member.data.leases(who)?;
     let is_long = leases.len() >= LISTED_INLINE;
     let ids = convert(memory.account(), is_long, move || leases.ids()).await;
     Ok(LeaseLeasesResponse {
@@ -151,7 +151,7 @@ impl Renewals {
 
         let ttl = loop {
             let who = self.identify().await.inspect_err(log)?;
-            if let Some(ttl) = member.store.renew(&who, id).await.inspect_err(log)? {
+            if let Some(ttl) = member.data.renew(&who, id).await.inspect_err(log)? {
                 break ttl;
             }
         };

@@ -155,7 +155,7 @@ impl Attempt<'_> {
         // A call that will be denied must not count: it would keep the key of another user's cancelled call.
         let call = &self.client.call;
         let who = call.who.clone().without_expiry();
-        let checked = call.member.store.allow_write(&who, &self.key).await;
+        let checked = call.member.data.allow_write(&who, &self.key).await;
         checked.map_err(|error| without_code(error.into()))?;
 
         self.keys().at(&self.key).calls += 1;
@@ -277,14 +277,14 @@ impl Attempt<'_> {
     /// Keeps renewing the call's lease if the member granted it because the client gave none. Returns only when that
     /// lease has expired.
     async fn keep_alive(&self) {
-        let store = &self.client.call.member.store;
+        let data = &self.client.call.member.data;
         loop {
             if self.owns_lease {
                 tokio::time::sleep(RENEWAL).await;
             } else {
                 std::future::pending().await
             }
-            if let Ok(..=0) = store.renew_own(LeaseId(self.lease)).await {
+            if let Ok(..=0) = data.renew_own(LeaseId(self.lease)).await {
                 return;
             }
         }
@@ -386,7 +386,7 @@ impl Calls for LocalClient {
         let account = self.call.account().clone();
         let (requests, responses) = member.hub.open(self.events.clone(), account).await?;
 
-        let now = member.store.revision();
+        let now = member.data.revision();
         requests
             .create(request, Ok(self.call.who.clone().without_expiry()), now)
             .await?;

@@ -13,7 +13,7 @@ use crate::call::Call;
 
 pub(crate) async fn alarm(call: &mut Call, request: AlarmRequest) -> Result<AlarmResponse> {
     if AlarmAction::try_from(request.action).is_err() {
-        call.member.store.allow_root(&call.who).await?;
+        call.member.data.allow_root(&call.who).await?;
         let action = request.action;
         return Err(Detailed::AlarmActionOutOfRange { action }.into());
     }

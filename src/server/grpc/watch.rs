@@ -19,7 +19,7 @@ use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::{Inbound, Method};
 use kv_overload::{Account, Charge, Kind};
 use kv_runtime::task;
-use kv_service::{Store, WatchArrival};
+use kv_service::{DataService, WatchArrival};
 use kv_state::auth::Who;
 use kv_streams::outbox::{BATCH_BYTES, Outbox};
 use kv_streams::request_bytes;
@@ -44,11 +44,11 @@ type Arrived = (Result<Option<WatchRequest>, Status>, WatchArrival, Charge);
 pub(crate) async fn watch(call: Call, inbound: Inbound<Received>) -> Result<Messages, Status> {
     let member = call.member.clone();
     let account = call.account().clone();
-    let opened = member.store.arrival();
+    let opened = member.data.arrival();
     let (requests, responses) = member.hub.open(Some(account.clone()), account).await?;
 
     let remote = call.remote.clone();
-    let arrivals = Arrivals::new(inbound, &member.store, call.account(), opened);
+    let arrivals = Arrivals::new(inbound, &member.data, call.account(), opened);
     let watching = Watching {
         call,
         requests,
@@ -141,7 +141,7 @@ impl Watching {
                 let prepared = async {
                     let now = match request.start_revision {
                         // Box the future that finds the start revision, so that the future of a stream stays small.
-                        0 => Box::pin(self.call.member.store.watch_start(arrival)).await,
+                        0 => Box::pin(self.call.member.data.watch_start(arrival)).await,
                         _ => arrival.revision(),
                     };
                     (now, self.identify(&request).await)
@@ -179,7 +179,7 @@ impl Watching {
         let member = &self.call.member;
         let who = member.identify(&self.call.credentials).await?;
         let range = || hub::range(request);
-        member.store.allow_watch(&who, range).await?;
+        member.data.allow_watch(&who, range).await?;
         Ok(who.without_expiry())
     }
 }
@@ -188,7 +188,7 @@ impl Watching {
 /// even if earlier requests are slow. While the client is short of memory, it reads one request at a time.
 struct Arrivals {
     inbound: Inbound<Received>,
-    store: Store,
+    data: DataService,
     account: Arc<Account>,
     ahead: VecDeque<Arrived>,
     has_ended: bool,
@@ -199,13 +199,13 @@ impl Arrivals {
     /// time.
     fn new(
         inbound: Inbound<Received>,
-        store: &Store,
+        data: &DataService,
         account: &Arc<Account>,
         opened: WatchArrival,
     ) -> Arrivals {
         let mut arrivals = Arrivals {
             inbound,
-            store: store.clone(),
+            data: data.clone(),
             account: account.clone(),
             ahead: VecDeque::new(),
             has_ended: false,
@@ -234,7 +234,7 @@ impl Arrivals {
             }
 
             self.has_ended = !matches!(message, Ok(Some(_)));
-            let arrival = arrival.unwrap_or_else(|| self.store.arrival());
+            let arrival = arrival.unwrap_or_else(|| self.data.arrival());
             self.ahead.push_back((message, arrival, charge));
         }
     }
@@ -336,7 +336,7 @@ mod tests {
 
     /// Returns a stream that has received `count` copies of `request`, on a connection with this account.
     fn arrived(
-        node: &Store,
+        node: &DataService,
         memory: &Arc<Account>,
         request: WatchCreateRequest,
         count: usize,

@@ -165,7 +165,7 @@ pub(crate) async fn health(member: Option<&Member>, query: &str) -> Response<Bod
 
 async fn unhealthy_reason(member: Option<&Member>, query: &str) -> Option<String> {
     let excluded: Vec<&str> = parameters(query, "exclude").collect();
-    let alarms = member.map(|member| member.store.alarms());
+    let alarms = member.map(|member| member.data.alarms());
     for alarm in alarms.unwrap_or_default() {
         let kind = match AlarmType::try_from(alarm.alarm) {
             Ok(AlarmType::Nospace) => "NOSPACE",

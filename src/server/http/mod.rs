@@ -170,7 +170,7 @@ impl Http {
             .is_some_and(|name| !name.is_empty());
         let is_call =
             self.gateway.is_some() && (path.starts_with("/v3/") || path.starts_with("/v3beta/"));
-        if !is_named || !is_call || !self.member.store.is_auth_enabled() {
+        if !is_named || !is_call || !self.member.data.is_auth_enabled() {
             return None;
         }
 

@@ -146,7 +146,7 @@ fn measure(member: &Member) {
     member.admin.measure();
 
     metrics::ALARMS.reset();
-    for alarm in member.store.alarms() {
+    for alarm in member.data.alarms() {
         let member = format!("{:x}", alarm.member_id);
         let kind = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
         metrics::ALARMS.with_label_values(&[&member, kind]).set(1);

@@ -16,7 +16,7 @@ use kv_net::{Remote, RequestBody, Url};
 use kv_raft::{Identity, LeaseService, LogJoin, Wire};
 use kv_runtime::task::Tracker;
 use kv_runtime::threads::run_on;
-use kv_service::Store;
+use kv_service::DataService;
 use prost::Message;
 use serde_json::{Value, json};
 use tracing::debug;
@@ -87,7 +87,7 @@ async fn route(
                 member.callers.note(urls);
             }
             accept_peer(
-                &member.store,
+                &member.data,
                 &member.peer_connections,
                 request,
                 remote.clone(),
@@ -191,21 +191,21 @@ pub(crate) fn sender(request: &Request<RequestBody>) -> Option<(u64, Vec<Url>)> 
 /// A removed sender is accepted with any recipient ID, so that it learns of its removal. All members that it knows may
 /// have been replaced by new members at the same addresses.
 fn accept_peer(
-    store: &Store,
+    data: &DataService,
     peer_connections: &Tracker,
     request: Request<RequestBody>,
     remote: Arc<Remote>,
 ) -> Response<Body> {
-    let own = store.node().identity();
+    let own = data.node().identity();
     if read_id(request.headers(), CLUSTER_ID) != Some(own.cluster_id)
         && let Some(from) = read_id(request.headers(), FROM)
     {
-        store.node().record_foreign(from);
+        data.node().record_foreign(from);
     }
 
     let is_recipient = read_id(request.headers(), TO) == Some(own.member_id);
-    let is_removed = |from| store.node().cluster().is_removed(from);
-    let here = store.clone();
+    let is_removed = |from| data.node().cluster().is_removed(from);
+    let here = data.clone();
     let log_join: LogJoin = Box::new(move |joiner, result| {
         let entry = Entry::new(&remote, "", "MemberJoin", joiner);
         match result {
@@ -298,7 +298,7 @@ async fn lease(member: &Member, request: Request<RequestBody>, remote: &Remote) 
         epoch: None,
         user: None,
     };
-    match member.store.renew_here(&renewal).await {
+    match member.data.renew_here(&renewal).await {
         Ok(response) if response.ttl > 0 => {
             let kind = HeaderValue::from_static("application/protobuf");
             answer(StatusCode::OK, kind, response.encode_to_vec())
@@ -328,7 +328,7 @@ async fn promote(
         let who = member
             .authorize(Method::MemberPromote, &credentials)
             .await?;
-        member.store.require_root(&who).await
+        member.data.require_root(&who).await
     };
     if let Err(refusal) = allowed.await {
         entry.deny(&refusal.to_string());

@@ -78,7 +78,7 @@ enum Command {
 struct CreateRequest {
     request: WatchCreateRequest,
     who: Who,
-    /// A watch without a start revision reports the writes after this revision. See [`kv_service::Store::watch_start`].
+    /// A watch without a start revision reports the writes after this revision. See [`kv_service::DataService::watch_start`].
     now: i64,
     /// The charge for the watch. It also covers the request in the hub's queue.
     charge: Charge,

@@ -15,7 +15,7 @@ use kv_overload::testing::accounts;
 use kv_raft::testing::Held;
 use kv_runtime::blocking::blocking;
 use kv_runtime::testing::wait::until;
-use kv_service::Store;
+use kv_service::DataService;
 use kv_state::auth::Caller;
 use kv_state::lease::LeaseId;
 use kv_state::machine::Command;
@@ -134,7 +134,7 @@ fn in_full(start_revision: i64) -> WatchCreateRequest {
 }
 
 /// A hub with one watch of all keys of the tests, with previous values.
-async fn watched(node: &Store) -> (HubTask, Responses) {
+async fn watched(node: &DataService) -> (HubTask, Responses) {
     let (hub, mut task) = Hub::new(node, 1 << 20, false);
     let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
     let created = watch.create(in_full(0), Ok(Who::Anonymous), 1).await;
@@ -144,7 +144,7 @@ async fn watched(node: &Store) -> (HubTask, Responses) {
 }
 
 /// Puts keys that have their names as values, and flushes them to the storage engine.
-async fn put_names(node: &Store, keys: usize) {
+async fn put_names(node: &DataService, keys: usize) {
     let mut puts = (0..keys).map(|key| {
         let put = Command::Put(PutRequest {
             key: format!("k{key}").into(),
@@ -162,7 +162,7 @@ async fn put_names(node: &Store, keys: usize) {
     flushed.expect("the flush succeeds");
 }
 
-async fn delete_names(node: &Store) {
+async fn delete_names(node: &DataService) {
     let delete = Command::DeleteRange(DeleteRangeRequest {
         key: "k".into(),
         range_end: "l".into(),

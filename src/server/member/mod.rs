@@ -1,6 +1,6 @@
 //! The state shared by all services, endpoints and tasks of a running member.
 //!
-//! Services use [`Store`] for the data, [`Admin`] for maintenance, and [`Node`] for the cluster and its leader.
+//! Services use [`DataService`] for the data, [`Admin`] for maintenance, and [`Node`] for the cluster and its leader.
 
 mod admin;
 pub(crate) mod export;
@@ -18,7 +18,7 @@ use kv_api::etcdserverpb::ResponseHeader;
 use kv_net::rpc::Method;
 use kv_raft::{Identity, Node};
 use kv_runtime::task::Tracker;
-use kv_service::Store;
+use kv_service::DataService;
 use kv_state::auth::Caller;
 use kv_state::machine::{Command, Reply};
 use parking_lot::Mutex;
@@ -44,7 +44,7 @@ pub(crate) struct Security {
 pub(crate) struct Member {
     pub(crate) config: Config,
     pub(crate) node: Node,
-    pub(crate) store: Store,
+    pub(crate) data: DataService,
     pub(crate) admin: Arc<Admin>,
     pub(crate) hub: Hub,
     pub(crate) tls: Tls,
@@ -70,18 +70,18 @@ pub(crate) struct Member {
 impl Member {
     pub(crate) fn new(
         config: Config,
-        store: Store,
+        data: DataService,
         hub: Hub,
         security: Security,
         traces: Option<Traces>,
         stop: CancellationToken,
         reclaimed: watch::Receiver<i64>,
     ) -> Member {
-        let node = store.node().clone();
+        let node = data.node().clone();
         let admin = Admin::new(node.clone(), reclaimed);
         Member {
             config,
-            store,
+            data,
             lease_ids: Ids::new(node.identity().member_id, node.clock().wall_ms()),
             lock_keys: Mutex::default(),
             admin,
@@ -105,7 +105,7 @@ impl Member {
 
     /// Returns a response header with the store's current revision.
     pub(crate) fn header(&self) -> ResponseHeader {
-        self.header_at(self.store.revision())
+        self.header_at(self.data.revision())
     }
 
     pub(crate) fn header_at(&self, revision: i64) -> ResponseHeader {
@@ -140,7 +140,7 @@ impl Member {
 
     /// Proposes a command with the member itself as the caller.
     async fn propose(&self, command: Command) -> Result<Reply, Error> {
-        self.store.propose(command, Caller::member()).await
+        self.data.propose(command, Caller::member()).await
     }
 
     /// Returns true if this member can serve a call that requires a leader. A renewal is only forwarded, so it needs

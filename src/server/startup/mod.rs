@@ -30,7 +30,7 @@ use kv_runtime::signals::{ShutdownCause, Signals};
 use kv_runtime::telemetry::raw;
 use kv_runtime::threads::Threads;
 use kv_runtime::{resource_usage, task, telemetry};
-use kv_service::Store;
+use kv_service::DataService;
 use kv_state::machine;
 use kv_storage::disk;
 use kv_storage::disk::RealDisk;
@@ -109,7 +109,7 @@ pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<Shut
     watched.get_or_init(|| node.clone());
     let running = Running::new(
         config,
-        Store::new(node),
+        DataService::new(node),
         security,
         sockets.peer,
         sockets.metrics,
@@ -419,7 +419,7 @@ async fn meet_other_cluster(member: &Member, node: &Node) -> Fault {
 
         // A restricted client could run a cluster with this ID. A cluster that was founded by accident has no users.
         let mut at_callers = Vec::new();
-        if verifies_peers(config, &member.tls) || !member.store.is_auth_enabled() {
+        if verifies_peers(config, &member.tls) || !member.data.is_auth_enabled() {
             at_callers = network.clusters_at(member.callers.urls()).await;
         }
 

@@ -13,7 +13,7 @@ use kv_runtime::notify_init;
 use kv_runtime::supervisor::{Group, Tasks};
 use kv_runtime::task::Tracker;
 use kv_runtime::telemetry::raw;
-use kv_service::Store;
+use kv_service::DataService;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -50,12 +50,12 @@ impl Running {
     /// Starts everything that needs no quorum: most background tasks, and the peer and metrics listeners.
     pub(crate) fn new(
         config: Config,
-        store: Store,
+        data: DataService,
         security: Security,
         peer: Vec<Bound>,
         metrics: Vec<Bound>,
     ) -> Running {
-        let node = store.node().clone();
+        let node = data.node().clone();
         let (reclaimed, finished) =
             watch::channel(node.query_local(|machine| machine.store.compaction_finished()));
         let (hub, hub_task) = Hub::new(&node, config.max_receive_bytes(), config.leader_in_headers);
@@ -71,7 +71,7 @@ impl Running {
         }
 
         let stop = clients.stop.clone();
-        let member = Member::new(config, store, hub, security, traces, stop, finished);
+        let member = Member::new(config, data, hub, security, traces, stop, finished);
         let running = Running {
             member: Arc::new(member),
             node: node.clone(),
@@ -177,7 +177,7 @@ impl Running {
             self.wait_for_vote().await;
 
             // Expire leases only while clients can renew them: from now until the shutdown begins.
-            self.member.store.restart_leases();
+            self.member.data.restart_leases();
             let leases = leases::run(member.clone(), member.stop.clone());
             self.background.spawn_graceful("leases", leases);
             Ok(())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use kv_base::Fault;
 use kv_raft::Node;
-use kv_service::Store;
+use kv_service::DataService;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::config::Config;
@@ -38,7 +38,13 @@ impl Embedded {
             tls: Tls::default(),
             logins: Logins::open(&config).expect("the simulation's auth flags are valid"),
         };
-        let running = Running::new(config, Store::new(node), security, Vec::new(), Vec::new());
+        let running = Running::new(
+            config,
+            DataService::new(node),
+            security,
+            Vec::new(),
+            Vec::new(),
+        );
         let router = Arc::new(Router {
             grpc: Some(Arc::new(Grpc::new(running.member.clone()))),
             http: None,
@@ -46,8 +52,8 @@ impl Embedded {
         Embedded { running, router }
     }
 
-    pub fn store(&self) -> &Store {
-        &self.running.member.store
+    pub fn data(&self) -> &DataService {
+        &self.running.member.data
     }
 
     /// Waits until the member is ready for clients. Fails if one of its tasks fails first.

@@ -8,7 +8,7 @@ use kv_net::Remote;
 use kv_raft::testing::Alone;
 use kv_raft::{Environment, Node, Options};
 use kv_runtime::testing::manual_clock::ManualClock;
-use kv_service::Store;
+use kv_service::DataService;
 use kv_state::auth::Caller;
 use kv_state::machine;
 use kv_state::machine::Command;
@@ -22,7 +22,7 @@ use crate::startup::running::Running;
 use crate::tls::Tls;
 
 /// Runs `test` with a member that is the leader. `name` is part of the name of its data directory.
-pub(crate) async fn with_member(name: &str, test: impl AsyncFnOnce(&Store, &ManualClock)) {
+pub(crate) async fn with_member(name: &str, test: impl AsyncFnOnce(&DataService, &ManualClock)) {
     with_member_on(RealDisk, 0, name, test).await;
 }
 
@@ -31,7 +31,7 @@ pub(crate) async fn with_member_on(
     disk: impl Disk,
     cache_bytes: usize,
     name: &str,
-    test: impl AsyncFnOnce(&Store, &ManualClock),
+    test: impl AsyncFnOnce(&DataService, &ManualClock),
 ) {
     let dir = tempfile::TempDir::with_prefix(format!("kv-{name}-")).expect("a directory");
     let clock = Arc::new(ManualClock::default());
@@ -50,7 +50,7 @@ pub(crate) async fn with_member_on(
         },
         ..Options::default()
     };
-    let node = Store::new(Node::start(options, environment).await.expect("sound"));
+    let node = DataService::new(Node::start(options, environment).await.expect("sound"));
     node.read_index()
         .await
         .expect("a single member becomes the leader");
@@ -59,7 +59,7 @@ pub(crate) async fn with_member_on(
 }
 
 /// Starts a server with the default flags and without listeners on `node`.
-pub(crate) fn server(node: &Store) -> Running {
+pub(crate) fn server(node: &DataService) -> Running {
     let config = config("");
     let security = Security {
         tls: Tls::default(),
@@ -75,7 +75,7 @@ pub(crate) fn call(server: &Running) -> Call {
 }
 
 /// Puts a key with a value of `bytes`.
-pub(crate) async fn put(node: &Store, key: &[u8], bytes: usize) {
+pub(crate) async fn put(node: &DataService, key: &[u8], bytes: usize) {
     let put = Command::Put(PutRequest {
         key: key.to_vec(),
         value: vec![7; bytes],

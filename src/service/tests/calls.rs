@@ -43,7 +43,7 @@ async fn slow_engine_blocks_writes_but_not_other_tasks() {
 }
 
 /// Runs `work` on a leader with lease 7 while its engine is blocked, so that it has committed more than it has applied.
-async fn while_behind(held: &Arc<AtomicBool>, work: impl AsyncFnOnce(&Store)) {
+async fn while_behind(held: &Arc<AtomicBool>, work: impl AsyncFnOnce(&DataService)) {
     let scratch = Scratch::new();
     let (mut environment, _) = environment();
     let disk = Held {
@@ -171,7 +171,7 @@ async fn requests_are_measured_as_etcd_measures_them() {
 }
 
 /// Returns true while large proposals are pending.
-fn has_long_proposals(node: &Store) -> bool {
+fn has_long_proposals(node: &DataService) -> bool {
     node.account().used(kv_overload::Kind::Requests) > 0
 }
 

@@ -31,19 +31,19 @@ use kv_state::mvcc::RangeScan;
 
 use super::*;
 
-type Net = kv_raft::testing::cluster::Net<Store>;
+type Net = kv_raft::testing::cluster::Net<DataService>;
 
-async fn start(options: Options) -> Store {
+async fn start(options: Options) -> DataService {
     start_in(options, environment().0).await
 }
 
-async fn start_in(options: Options, environment: Environment) -> Store {
+async fn start_in(options: Options, environment: Environment) -> DataService {
     let node = Node::start(options, environment).await;
-    Store::new(node.expect("the member starts"))
+    DataService::new(node.expect("the member starts"))
 }
 
 /// Puts a key, and returns the revision.
-async fn put_at(node: &Store, key: &str, value: &str) -> i64 {
+async fn put_at(node: &DataService, key: &str, value: &str) -> i64 {
     match node.propose(put(key, value), Caller::default()).await {
         Ok(Reply::Put(reply)) => reply.header.expect("a header").revision,
         other => panic!("put {key}: {other:?}"),

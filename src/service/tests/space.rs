@@ -24,7 +24,7 @@ async fn member_over_its_quota_raises_the_alarm_without_local_writes() {
 }
 
 /// Starts a member that has an index checkpoint, and a later tombstone that is compacted but not reclaimed yet.
-async fn with_tombstone_after_the_checkpoint(disk: &SimDisk, scratch: &Scratch) -> Store {
+async fn with_tombstone_after_the_checkpoint(disk: &SimDisk, scratch: &Scratch) -> DataService {
     let mut options = scratch.options();
     options.checkpoint_records = 10;
     let (mut environment, _) = environment();
@@ -52,7 +52,7 @@ async fn with_tombstone_after_the_checkpoint(disk: &SimDisk, scratch: &Scratch) 
     node
 }
 
-async fn reclaim_all_but_one_record(node: &Store) {
+async fn reclaim_all_but_one_record(node: &DataService) {
     until("the tombstone is deleted", || {
         reclaim_slice(node, usize::MAX);
         let store = &node.machine().store;

@@ -41,7 +41,7 @@ async fn member_without_a_leader_creates_watches_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn new_watch_takes_no_round_trip() {
-    with_distance::<Store>(async |leader, follower| {
+    with_distance::<DataService>(async |leader, follower| {
         for node in [leader, follower] {
             assert_eq!(round_trips(node.watch_start(node.arrival())).await, 0.0);
         }

@@ -194,7 +194,7 @@ pub fn weight(proposal: &Proposal) -> usize {
     match class(command) {
         Class::Put(request) => mvcc::txn::put_weight(request),
         Class::Txn(request) => mvcc::txn::weight(request),
-        Class::V2(request) if v2::store::repeats_value(request) => V2_VALUE_WEIGHT,
+        Class::V2(request) if v2::tree::repeats_value(request) => V2_VALUE_WEIGHT,
         Class::Other if matches!(command, changes_users!()) => AUTH_WEIGHT,
         Class::Delete(_) | Class::Revoke(_) | Class::V2(_) | Class::Other => 0,
     }

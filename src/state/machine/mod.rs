@@ -119,7 +119,7 @@ pub struct Machine {
     pub lessor: Lessor,
     /// The cluster's state. It is copied on write, so that a copy can be read without the state machine's lock.
     pub cluster: Arc<Cluster>,
-    pub v2: v2::Store,
+    pub v2: v2::Tree,
     pub auth: Auth,
     quota: command::Quota,
     applied: Option<LogId>,
@@ -160,7 +160,7 @@ impl Machine {
             store,
             lessor,
             cluster: Arc::new(Cluster::restore(view)?),
-            v2: v2::Store::restore(view)?,
+            v2: v2::Tree::restore(view)?,
             auth: Auth::restore(view, options.token_ttl)?
                 .within(options.memory_limit.unwrap_or(usize::MAX)),
             quota: options.quota,

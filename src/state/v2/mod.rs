@@ -11,7 +11,7 @@
 //!
 //! | | |
 //! |---|---|
-//! | [`store`] | the tree and its operations |
+//! | [`tree`] | the tree and its operations |
 //! | [`path`] | node paths, ordered as in listings |
 //! | [`nodes`] | a copy-on-write map of all nodes |
 //! | [`history`] | recent events, for watches from a past index |
@@ -27,15 +27,15 @@ pub mod page;
 pub(crate) mod path;
 pub(crate) mod refusal;
 mod stats;
-pub mod store;
 #[cfg(test)]
 mod tests;
+pub mod tree;
 pub mod watchers;
 
 pub use path::NodePath;
 pub use refusal::{Code, Refusal};
-pub use store::Store;
-pub(crate) use store::{Records, cost};
+pub use tree::Tree;
+pub(crate) use tree::{Records, cost};
 pub use watchers::Watch;
 
 /// The internal path prefix of all client keys. Clients never see it.

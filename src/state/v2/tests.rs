@@ -10,7 +10,7 @@ use super::*;
 
 /// A store with its storage engine, and a clock that the test controls.
 struct World {
-    store: Store,
+    tree: Tree,
     engine: Memory,
     now_ms: i64,
 }
@@ -18,7 +18,7 @@ struct World {
 impl World {
     fn new() -> World {
         World {
-            store: Store::default(),
+            tree: Tree::default(),
             engine: Memory::default(),
             now_ms: 1_000_000_000_000,
         }
@@ -37,7 +37,7 @@ impl World {
         let text = |name| find(name).map_or("", |(_, value)| value);
         let number = |name| text(name).parse::<u64>();
         if action == "get" {
-            let listing = self.store.get(&path, on("recursive"), self.now_ms);
+            let listing = self.tree.get(&path, on("recursive"), self.now_ms);
             return listing.map_or_else(|refusal| refusal.to_string(), |listing| listing.collect());
         }
         let request = V2Request {
@@ -62,7 +62,7 @@ impl World {
             protects_children: false,
         };
         let mut batch = Batch::default();
-        let done = self.store.apply(&mut batch, &request, self.now_ms);
+        let done = self.tree.apply(&mut batch, &request, self.now_ms);
         assert!(done.is_ok() || batch.is_empty(), "{line} left changes");
         self.engine.commit(&batch);
         done.map_or_else(|refusal| refusal.to_string(), |event| page::event(&event))
@@ -70,7 +70,7 @@ impl World {
 
     fn expire(&mut self) -> usize {
         let mut batch = Batch::default();
-        let expired = self.store.expire(&mut batch, self.now_ms);
+        let expired = self.tree.expire(&mut batch, self.now_ms);
         self.engine.commit(&batch);
         expired
     }
@@ -96,7 +96,7 @@ impl World {
             notes.lock().push(format!("{action} {path}"));
             true
         };
-        let watch = self.store.watch(&watch_options, Box::new(sink));
+        let watch = self.tree.watch(&watch_options, Box::new(sink));
         (watch.expect("a watch"), received)
     }
 }
@@ -198,7 +198,7 @@ fn chunks_of_a_long_listing_form_valid_json() {
         ));
     }
     let path = format!("{KEYS}/");
-    let listing = world.store.get(&path, true, 0).expect("a listing");
+    let listing = world.tree.get(&path, true, 0).expect("a listing");
     let pieces: Vec<String> = listing.collect();
     assert!(pieces.len() > 1);
     let page: serde_json::Value = serde_json::from_str(&pieces.concat()).expect("JSON");
@@ -229,7 +229,7 @@ fn nodes_expire_in_order_with_their_children() {
     }
     assert_eq!(*received.lock(), ["expire /a", "expire /b", "expire /d"]);
     assert!(world.run("get /d/x").contains("100"));
-    assert!(!world.store.has_expired(i64::MAX), "/c stays");
+    assert!(!world.tree.has_expired(i64::MAX), "/c stays");
 }
 
 #[test]
@@ -283,7 +283,7 @@ fn watcher_receives_only_events_for_its_path() {
         assert_eq!(*received.lock(), *expected, "{path} {recursive}");
     }
     drop(watches);
-    assert!(world.store.stats().ends_with(r#""watchers":0}"#));
+    assert!(world.tree.stats().ends_with(r#""watchers":0}"#));
 }
 
 #[test]
@@ -309,7 +309,7 @@ fn watch_replays_history_until_it_is_evicted() {
         since: 5,
     };
     let refused = world
-        .store
+        .tree
         .watch(&watch_options, Box::new(|_| true))
         .err()
         .expect("refused");
@@ -335,9 +335,9 @@ fn nodes_history_and_ttls_survive_a_restart() {
         world.run(line);
     }
     let before = [world.run("get / recursive"), world.run("get /d")];
-    world.store = Store::restore(&world.engine).expect("read back");
+    world.tree = Tree::restore(&world.engine).expect("read back");
     assert_eq!([world.run("get / recursive"), world.run("get /d")], before);
-    assert_eq!(world.store.index(), 9);
+    assert_eq!(world.tree.index(), 9);
     let (watch, _) = world.watch("/", true, 1);
     assert_eq!(watch.past.len(), 6);
     world.now_ms += 7000;
@@ -350,7 +350,7 @@ fn watches_end_when_the_store_is_replaced() {
     let mut world = World::new();
     let (_watch, received) = world.watch("/a", false, 0);
     assert_eq!(Arc::strong_count(&received), 2);
-    world.store = Store::restore(&world.engine).expect("read back");
+    world.tree = Tree::restore(&world.engine).expect("read back");
     assert_eq!(Arc::strong_count(&received), 1);
 }
 
@@ -373,7 +373,7 @@ fn watch_from(world: &World) -> Result<Watch, Refusal> {
         stream: false,
         since: 0,
     };
-    world.store.watch(&watch_options, Box::new(|_| true))
+    world.tree.watch(&watch_options, Box::new(|_| true))
 }
 
 #[test]
@@ -383,7 +383,7 @@ fn many_watchers_of_one_path_are_added_and_removed_quickly() {
     let mut waiting: Vec<Watch> = (0..150_000).map(watch).collect();
     // Remove the newest first, which is the worst case for a linear search.
     while waiting.pop().is_some() {}
-    assert!(world.store.stats().ends_with(r#""watchers":0}"#));
+    assert!(world.tree.stats().ends_with(r#""watchers":0}"#));
 }
 
 /// A listing is serialized while it is sent, but shows the state at the time of the request.
@@ -395,7 +395,7 @@ fn chunked_listing_ignores_later_writes() {
     }
     let whole = world.run("get /wide");
     let mut listing = world
-        .store
+        .tree
         .get("/1/wide", false, world.now_ms)
         .expect("a directory");
     let mut pieces: Vec<String> = listing.next().into_iter().collect();

@@ -12,7 +12,7 @@ use kv_api::kvpb::{V2Action, V2Event, V2Request};
 use kv_net::rpc::shared_bytes::Data;
 use kv_overload::{Account, Charge, Kind, SMALL_BYTES, convert};
 use kv_state::v2;
-use kv_state::v2::store::MAX_TTL_SECONDS;
+use kv_state::v2::tree::MAX_TTL_SECONDS;
 use kv_state::v2::watchers::WatchOptions;
 use kv_state::v2::{Code, INSUFFICIENT, NodePath, Refusal, page};
 use parking_lot::Mutex;
@@ -266,7 +266,7 @@ async fn get(
         return Ok(unavailable(error));
     }
 
-    let (listing, index) = member.store.v2_get(path, recursive)?;
+    let (listing, index) = member.data.v2_get(path, recursive)?;
     let listing = listing.with_values_of_children(reads_children);
     let chunks = Chunks::new(listing.map(Some), account.clone());
     let body = chunks.body().await.expect("every piece has a text");

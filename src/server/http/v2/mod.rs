@@ -25,7 +25,7 @@ use kv_api::kvpb::{V2Event, V2Request};
 use kv_net::{Remote, RequestBody};
 use kv_overload::{Account, Kind};
 use kv_state::machine::Reply;
-use kv_state::v2::store::path_bytes;
+use kv_state::v2::tree::path_bytes;
 use kv_state::v2::{Code, Refusal};
 use serde_json::json;
 
@@ -125,13 +125,13 @@ async fn dispatch(member: &Arc<Member>, request: BufferedRequest, path: &str) ->
 
 /// Returns true if v3 authentication is off, or if the client has its root role.
 async fn passes_v3(member: &Member, credentials: &Credentials) -> bool {
-    if !member.store.is_auth_enabled() {
+    if !member.data.is_auth_enabled() {
         return true;
     }
     let Ok(who) = member.identify(credentials).await else {
         return false;
     };
-    member.store.allow_root(&who).await.is_ok()
+    member.data.allow_root(&who).await.is_ok()
 }
 
 /// Builds an error response in the format that all paths except `/v2/keys` use.
@@ -169,7 +169,7 @@ async fn propose_for(
     }
 
     let mut memory = account.charge(Kind::Responses);
-    match member.store.v2_write(request, &mut memory).await {
+    match member.data.v2_write(request, &mut memory).await {
         Ok(Reply::V2(done)) => done,
         Ok(other) => unreachable!("unexpected reply to a v2 write: {other:?}"),
         Err(error) => Err(raft_refusal(&error)),

@@ -133,7 +133,7 @@ async fn run_periodic(member: &Member, period: Duration) {
     let clock = member.node.clock();
     let mut schedule = Periodic::new(period, clock.uptime());
     loop {
-        schedule.sample(member.store.revision());
+        schedule.sample(member.data.revision());
         tokio::time::sleep(schedule.interval()).await;
         if !member.node.is_leader() {
             continue;
@@ -177,7 +177,7 @@ async fn run_revisions(member: &Member, keep: i64) {
         if !member.node.is_leader() {
             continue;
         }
-        let Some(revision) = schedule.due(member.store.revision()) else {
+        let Some(revision) = schedule.due(member.data.revision()) else {
             continue;
         };
 

@@ -45,7 +45,7 @@ pub(crate) async fn limit(member: &Member, requested: i64) -> Result<Option<i64>
 
     let period_ms = period.as_millis() as i64;
     let since = node.clock().wall_ms().saturating_sub(period_ms);
-    let moment = match member.store.own_moment(since).await {
+    let moment = match member.data.own_moment(since).await {
         Err(Error::Fault(fault)) if fault.is_damage() => return give_up(&fault.to_string()),
         moment => moment?,
     };
@@ -82,7 +82,7 @@ pub(crate) async fn continue_postponed(member: &Member) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let revision = member.postponed.load(Ordering::Relaxed);
-        let compacted = member.store.compacted();
+        let compacted = member.data.compacted();
         if revision <= compacted.max(0) {
             continue;
         }
@@ -103,7 +103,7 @@ pub(crate) async fn continue_postponed(member: &Member) {
 fn shortage(member: &Member) -> Option<&'static str> {
     let node = &member.node;
     let quota = member.config.quota.limit();
-    let mut alarms = member.store.alarms().into_iter();
+    let mut alarms = member.data.alarms().into_iter();
     if quota.is_some_and(|quota| node.size() > quota / 4 * 3) {
         Some("the store uses 75 % of its quota; raise --quota-backend-bytes or shorten the period")
     } else if node.is_disk_low() || alarms.any(|alarm| alarm.alarm() == AlarmType::Nospace) {

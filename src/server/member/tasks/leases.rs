@@ -105,7 +105,7 @@ fn expired(node: &Node, now: Uptime, large_from: Uptime) -> LeaseExpireRequest {
 
 /// Revokes as many expired leases as fit into one entry. Returns true if more have expired.
 async fn revoke(member: &Member, term: u64, large_from: &mut Uptime) -> bool {
-    let now = member.store.scan_leases();
+    let now = member.data.scan_leases();
     let request = expired(&member.node, now, *large_from);
     let count = request.leases.len();
     if count == 0 {
@@ -167,7 +167,7 @@ async fn expire_v2(node: &Node, term: u64) -> bool {
 async fn checkpoint(member: &Member, term: u64) {
     let now = member.node.clock().uptime();
     let request = member
-        .store
+        .data
         .take_lease_checkpoints(now, CHECKPOINTS_PER_ENTRY);
     if request.checkpoints.is_empty() {
         return;
@@ -200,7 +200,7 @@ mod tests {
     use crate::testing::single_member::{server, with_member};
 
     /// Grants lease 7 with a TTL of 100 s.
-    async fn grant(node: &kv_service::Store) {
+    async fn grant(node: &kv_service::DataService) {
         let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 100 });
         let granted = node.propose(grant, Caller::default()).await;
         granted.expect("granted");

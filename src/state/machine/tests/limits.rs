@@ -17,10 +17,10 @@ fn limits_inside_apply_are_part_of_the_format() {
     assert_eq!(origin::NAME_BYTES, 64);
     assert_eq!(v2::FIRST_INDEX, 3);
     assert_eq!(v2::path::MAX_LEVELS, 100);
-    assert_eq!(v2::store::MAX_TTL_SECONDS, 9_223_372_036);
-    assert_eq!(v2::store::EXPIRE_BATCH, 250);
-    assert_eq!(v2::store::EXPIRE_BYTES, 4 << 20);
-    assert_eq!(v2::store::OVERHEAD_BYTES, 256);
+    assert_eq!(v2::tree::MAX_TTL_SECONDS, 9_223_372_036);
+    assert_eq!(v2::tree::EXPIRE_BATCH, 250);
+    assert_eq!(v2::tree::EXPIRE_BYTES, 4 << 20);
+    assert_eq!(v2::tree::OVERHEAD_BYTES, 256);
     assert_eq!(v2::history::MAX_EVENTS, 1000);
     assert_eq!(v2::history::MAX_BYTES, 16 << 20);
 }

@@ -2,7 +2,7 @@
 
 use http::StatusCode;
 use kv_api::kvpb::{V2Action, V2Request};
-use kv_state::v2::store::auth_path;
+use kv_state::v2::tree::auth_path;
 use kv_state::v2::{Code, Refusal};
 
 use super::super::propose;

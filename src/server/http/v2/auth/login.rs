@@ -87,7 +87,7 @@ pub(crate) async fn may_use<const N: usize>(
         roles = Some(BTreeSet::from([GUEST.to_string()]));
     }
     // By default, guests may write all keys. That must not open a cluster that v3 authentication has closed.
-    let is_closed = is_guest && member.store.is_auth_enabled();
+    let is_closed = is_guest && member.data.is_auth_enabled();
     let key = if key.is_empty() { "/" } else { key };
 
     let mut allowed = [false; N];

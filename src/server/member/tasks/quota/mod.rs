@@ -137,7 +137,7 @@ impl Recovery {
 
     /// Takes at most one action, and reports it.
     async fn step(&mut self, now: Uptime) -> Result<Option<Action>, Error> {
-        self.seen.push_back((now, self.member.store.revision()));
+        self.seen.push_back((now, self.member.data.revision()));
         while self.aged(1, now).is_some() {
             self.seen.pop_front();
         }
@@ -169,7 +169,7 @@ impl Recovery {
             "current-db-size-bytes" = node.size(),
             "current-db-size-in-use-bytes" = node.tables().live(),
             "quota-backend-bytes" = self.quota,
-            "compact-revision" = self.member.store.compacted(),
+            "compact-revision" = self.member.data.compacted(),
             remedy = self.remedy(),
             "{}",
             action.message()
@@ -228,7 +228,7 @@ impl Recovery {
         }
 
         let kept_from = node.clock().wall_ms() - KEPT_HISTORY.as_millis() as i64;
-        let moment = self.member.store.own_moment(kept_from).await?;
+        let moment = self.member.data.own_moment(kept_from).await?;
         let half = (moment.oldest + 1).midpoint(moment.newest);
         let limit = match self.aged(0, now) {
             Some(revision) => revision.min(moment.revision),
@@ -289,7 +289,7 @@ impl Recovery {
     /// Returns about how many seconds this member needs to clear its alarm, [`NEVER`], or 0 if there is no alarm.
     async fn forecast(&mut self, now: Uptime) -> Result<i64, Error> {
         let node = self.member.node.clone();
-        let revision = self.member.store.revision();
+        let revision = self.member.data.revision();
         if !node.cluster().has_alarm(AlarmType::Nospace) {
             return Ok(0);
         }
@@ -333,7 +333,7 @@ impl Recovery {
 
     /// Returns how many of `bytes` must be freed to clear this member's alarm. 0 without an alarm.
     fn excess(&self, bytes: u64) -> u64 {
-        let needed = bytes + self.member.store.rejected_bytes() + 1;
+        let needed = bytes + self.member.data.rejected_bytes() + 1;
         needed.saturating_sub(self.share(CLEAR_PERCENT)) * u64::from(self.has_alarm())
     }
 
@@ -353,7 +353,7 @@ impl Recovery {
     /// retry would raise the alarm again.
     fn reaches(&self, bytes: u64, percent: u64) -> bool {
         let rejected = if self.has_alarm() {
-            self.member.store.rejected_bytes()
+            self.member.data.rejected_bytes()
         } else {
             0
         };

@@ -20,7 +20,7 @@ use kv_raft::{
 };
 use kv_runtime::clock::{Clock, RealClock};
 use kv_runtime::testing::wait::{retry, until};
-use kv_service::Store;
+use kv_service::DataService;
 use kv_state::auth::{Caller, Who};
 use kv_state::machine::command::Quota;
 use parking_lot::Mutex;
@@ -41,7 +41,7 @@ const VALUE_BYTES: usize = 730;
 /// The network of pipes, and a wall clock that only the test moves.
 #[derive(Default)]
 struct World {
-    nodes: Mutex<HashMap<u64, Store>>,
+    nodes: Mutex<HashMap<u64, DataService>>,
     real: RealClock,
     passed_ms: AtomicI64,
 }
@@ -128,7 +128,7 @@ impl Cluster {
             fatal: Fatal::new(|fault| panic!("{fault}")),
             ..Environment::real(self.world.clone())
         };
-        let node = Store::new(Node::start(options, environment).await.expect("a member"));
+        let node = DataService::new(Node::start(options, environment).await.expect("a member"));
         let id = node.identity().member_id;
         self.world.nodes.lock().insert(id, node.clone());
         let config = config("--quota-recovery=false");
@@ -160,8 +160,8 @@ impl Cluster {
         }
     }
 
-    fn node(&self, number: usize) -> &Store {
-        &self.members[number].0.member.store
+    fn node(&self, number: usize) -> &DataService {
+        &self.members[number].0.member.data
     }
 
     async fn leader(&self) -> usize {
@@ -284,7 +284,7 @@ async fn overwrites_never_fill_the_quota_and_a_watcher_misses_none() {
             "{actions:?} far below the quota"
         );
         // Five minutes are 50 writes.
-        let (revision, compacted) = (member.store.revision(), member.store.compacted());
+        let (revision, compacted) = (member.data.revision(), member.data.compacted());
         assert!(
             compacted <= (revision - 49).max(0),
             "{compacted} of {revision}"
@@ -347,10 +347,10 @@ async fn alarm_stays_if_a_client_has_raised_it_or_its_write_still_does_not_fit()
         .alarm(AlarmAction::Deactivate, AlarmType::Nospace)
         .await;
 
-    let (store, put) = (cluster.node(0).clone(), || {
+    let (data, put) = (cluster.node(0).clone(), || {
         Command::Put(PutRequest::default())
     });
-    let checked = store.check_space(&Who::Anonymous, QUOTA, Some(QUOTA), put);
+    let checked = data.check_space(&Who::Anonymous, QUOTA, Some(QUOTA), put);
     assert!(checked.await.is_err());
     assert_eq!(cluster.run(100).await, []);
     assert!(cluster.has_alarm());

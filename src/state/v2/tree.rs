@@ -69,7 +69,7 @@ pub fn path_bytes(request: &V2Request) -> usize {
 }
 
 /// The tree of nodes, with its history and watchers.
-pub struct Store {
+pub struct Tree {
     nodes: Nodes,
     /// The memory that the deletion of the whole tree takes.
     deletion_bytes: usize,
@@ -81,8 +81,8 @@ pub struct Store {
     stats: Stats,
 }
 
-impl Default for Store {
-    fn default() -> Store {
+impl Default for Tree {
+    fn default() -> Tree {
         let mut nodes = Nodes::default();
         for path in ["/", KEYS] {
             let directory = V2Node {
@@ -92,7 +92,7 @@ impl Default for Store {
             nodes.insert(NodePath::new(path), directory);
         }
 
-        Store {
+        Tree {
             nodes,
             deletion_bytes: 0,
             deadlines: BTreeSet::new(),
@@ -104,16 +104,16 @@ impl Default for Store {
     }
 }
 
-impl Store {
+impl Tree {
     /// Loads the store from its table.
-    pub(crate) fn restore(view: &dyn View) -> tables::Result<Store> {
-        let mut store = Store::default();
+    pub(crate) fn restore(view: &dyn View) -> tables::Result<Tree> {
+        let mut tree = Tree::default();
         for page in tables::pages(view, Table::V2) {
             for (key, value) in page? {
-                store.restore_one(&key, &value)?;
+                tree.restore_one(&key, &value)?;
             }
         }
-        Ok(store)
+        Ok(tree)
     }
 
     /// Returns the table records of the current state, for a snapshot.
@@ -473,7 +473,7 @@ impl Store {
         assert_eq!(
             change.index(),
             self.index,
-            "an event must have the store's current index"
+            "an event must have the tree's current index"
         );
 
         if !change.event.quiet {
