@@ -7,7 +7,7 @@ use kv_text::go;
 
 use super::FlagValues;
 
-/// How much history automatic compaction keeps. `Nothing` disables it, so all history is kept.
+/// How much history automatic compaction keeps. With `Disabled`, all history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Retention {
     Disabled,
