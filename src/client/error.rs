@@ -1,7 +1,7 @@
 //! The client's error type. Its texts match those of etcd's client.
 
 use std::time::Duration;
-use std::{fmt, io};
+use std::{fmt, io, iter};
 
 use kv_api::error::{ApiError, CODE_NAMES, Detailed, StatusKind, Unlisted, received_status};
 use kv_base::LocalCause;
@@ -43,9 +43,10 @@ impl Cause {
             ("dial tcp: lookup", Cause::Lookup),
             (Unlisted::ContextDeadline.text(), Cause::Deadline),
         ];
-        // `Timeout` also matches the longer texts that begin with its own.
-        let api = ApiError::ALL
-            .iter()
+        // A text also matches the longer texts that begin with it, which is right for `Timeout`. `LearnerNotReady`
+        // comes first, because its text begins with that of `MemberNotLearner`.
+        let api = iter::once(&ApiError::LearnerNotReady)
+            .chain(ApiError::ALL)
             .map(|api| (api.text(), Cause::Api(*api)));
         let files = [
             ("damaged data in", Cause::Local(Damaged)),

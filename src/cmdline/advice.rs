@@ -259,6 +259,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn api_errors_from_a_server_get_their_own_advice() {
+        for &error in ApiError::ALL {
+            let Some(advice) = for_cause(Cause::Api(error)) else {
+                continue;
+            };
+            let cause = kv_client::Error::from(error).cause();
+            assert_eq!(cause.and_then(for_cause), Some(advice), "{error}");
+        }
+    }
+
+    #[test]
     fn all_advice_fits_80_columns() {
         let causes = [
             Cause::Deadline,
