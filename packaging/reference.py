@@ -1,19 +1,17 @@
 #!/usr/bin/env python3
 """Writes the generated pages of the reference: packaging/reference.py KV DIRECTORY
 
-The flags and commands come from the help of KV. The metrics and errors come from their tables in the source, because a
-running member exports many metrics only after an event. A row that this program cannot read is an error.
+The flags and commands come from the help of KV. The metrics and errors come from the tables that `KV __reference` prints.
 """
 
-import ast
 import itertools
+import json
 import re
 import subprocess
 import sys
 import textwrap
 from pathlib import Path
 
-SOURCE = Path(__file__).resolve().parents[1] / "src"
 WIDTH = 140
 
 FLAGS = """\
@@ -51,13 +49,6 @@ These are the errors of the v3 API, by gRPC code. A name in braces stands for a 
 Under the name `etcdctl`, it prints only the message. The last two sections have errors that are not responses of a member.
 """
 
-# gRPC's codes in the order of their numbers, as the source spells them.
-CODES = """Ok Cancelled Unknown InvalidArgument DeadlineExceeded NotFound AlreadyExists PermissionDenied ResourceExhausted
-FailedPrecondition Aborted OutOfRange Unimplemented Internal Unavailable DataLoss Unauthenticated""".split()
-
-# Matches a string literal of Rust.
-STRING = r'(?:r#".*?"#|"(?:[^"\\]|\\[\s\S])*")'
-
 
 def prose(text):
     """Converts plain text to Markdown. Flags become code."""
@@ -92,15 +83,19 @@ def find_all(pattern, text, count):
     return found
 
 
-def string(literal):
-    return literal[3:-2] if literal.startswith("r#") else ast.literal_eval(re.sub(r"\\\n\s*", "", literal))
+def output_of(kv, *words):
+    return subprocess.run([kv, *words], check=True, capture_output=True, text=True, env={}).stdout
+
+
+def tables(kv):
+    return json.loads(output_of(kv, "__reference"))
 
 
 class Help:
     """The output of `kv WORDS --help`: paragraphs of text, and indented sections by heading."""
 
     def __init__(self, kv, *words, flag="--help"):
-        output = subprocess.run([kv, *words, flag], check=True, capture_output=True, text=True, env={}).stdout
+        output = output_of(kv, *words, flag)
         self.paragraphs, self.sections = [], {}
         for block in output.strip().split("\n\n"):
             heading, _, body = block.partition("\n")
@@ -192,29 +187,20 @@ def metric_item(name, kind, about, labels=()):
     return item(f"`{name}`", f"{prose(sentence(about))} {kind.capitalize()}{labels}.")
 
 
-def metrics_page(_):
-    source = (SOURCE / "metrics/lib.rs").read_text()
-    table = re.search(r"^table! \{\n(.*?)^\}", source, re.MULTILINE | re.DOTALL)[1]
-    client = re.search(r"const CLIENT: .* = (.*);", source)[1]
-    blocks = []
-    # A comment starts each section, and gives its title.
-    for section in table.strip().split("\n\n"):
-        title, *lines = section.splitlines()
-        rows = [line for line in lines if not line.strip().startswith("//")]
-        pattern = rf'\w+: \w*?(Counter|Gauge|Histogram)\w* = \w+\("(\w+)", ({STRING})(.*)\);'
-        items = []
-        for kind, name, about, rest in find_all(pattern, "\n".join(rows), len(rows)):
-            # `write` in that file exports this gauge as a counter.
-            kind = "Counter" if name == "process_cpu_seconds_total" else kind
-            items.append(metric_item(name, kind, string(about), re.findall(r'"(\w+)"', rest.replace("CLIENT", client))))
-        blocks += ["## " + title.strip(" /."), "\n".join(items)]
+def metric_list(metrics):
+    return "\n".join(metric_item(**metric) for metric in metrics)
 
-    [(name, about, labels)] = find_all(rf'histograms\(\n\s+"(\w+)",\s+({STRING}),\s+&(.*),', source, 1)
-    extensive = metric_item(name, "histogram", string(about), ast.literal_eval(labels))
-    source = (SOURCE / "archive/metrics.rs").read_text()
-    rows = find_all(r"# HELP (\w+) (.*)\\n\\\n\s+# TYPE \1 (\w+)", source, source.count("# TYPE"))
+
+def metrics_page(kv):
+    metrics = tables(kv)["metrics"]
+    blocks = []
+    for section in metrics["sections"]:
+        blocks += ["## " + section["title"], metric_list(section["metrics"])]
+
+    scrape = metrics["archiver"]
+    rows = find_all(r"^# HELP (\w+) (.*)\n# TYPE \1 (\w+)", scrape, scrape.count("# TYPE"))
     return [
-        *blocks, "## Extensive metrics", "A member exports these only with `--metrics=extensive`.", extensive,
+        *blocks, "## Extensive metrics", "A member exports these only with `--metrics=extensive`.", metric_list(metrics["extensive"]),
         "## The archiver", "`kv archive run` serves these on its `--listen-metrics-urls`.",
         "\n".join(metric_item(name, kind, about) for name, about, kind in rows),
     ]
@@ -229,39 +215,25 @@ def error_item(message, advice):
     return item(f"`{message}`", *map(line, advice.splitlines()))
 
 
-def errors_page(_):
-    source = (SOURCE / "api/error/catalogue.rs").read_text()
-    tables = "".join(re.findall(r"^refusals\w*! \{\n(.*?)^\}", source, re.MULTILINE | re.DOTALL))
-    count = len(re.findall(r",$", re.sub("//.*", "", tables), re.MULTILINE))
-    errors = find_all(rf"^    (\w+) (?:\{{.*?\}} )?(\w+) ({STRING}),$", tables, count)
-    texts = {name: string(text).replace(":?}", "}") for name, _, text in errors}
+def error_list(errors):
+    return "\n".join(error_item(error["message"], error["advice"]) for error in errors)
 
-    source = (SOURCE / "cmdline/advice.rs").read_text().partition("#[cfg(test)]")[0]
-    tls_arms, _, arms = source.partition("fn for_cause")
-    # Two arms have no text: the one for TLS, and the one for all other errors of the API.
-    rows = find_all(rf'(?:// (".*")\s+)?(?:\w+\()?(\w+)\)? => \{{?\s*({STRING})', arms, arms.count(" => ") - 2)
-    advice = {}
-    for comment, name, text in rows:
-        for words in re.findall(r'"(.*?)"', comment) or [texts[name]]:
-            advice[words] = string(text)
 
-    def advice_on(message):
-        return next((text for words, text in advice.items() if words in message), "")
+def errors_page(kv):
+    errors = tables(kv)["errors"]
+    # A row with the text {reason} only passes on another error.
+    api = [error for error in errors["api"] if error["message"] != "{reason}"]
+    api.sort(key=lambda error: (error["code"], error["message"]))
 
     blocks = []
-    for code in sorted({code for _, code, _ in errors}, key=CODES.index):
-        # A row with the text {reason} only passes on another error.
-        messages = sorted(texts[name] for name, found, _ in errors if found == code and texts[name] != "{reason}")
-        title = f"## {code.replace('Cancelled', 'Canceled')} ({CODES.index(code)})"
-        blocks += [title, "\n".join(error_item(message, advice_on(message)) for message in messages)]
+    for code, group in itertools.groupby(api, lambda error: error["code"]):
+        blocks += [f"## {errors['codes'][code]} ({code})", error_list(group)]
 
-    parts = dict(re.findall(rf"Cause::(\w+),\s+({STRING})", (SOURCE / "net/tls/errors.rs").read_text()))
-    rows = find_all(rf"(\w+) => \(\s+({STRING}),\s+({STRING})", tls_arms, tls_arms.count(" => "))
-    tls = [error_item(string(parts[name]).strip(), f"{string(problem)}.\n{string(fix)}") for name, problem, fix in rows]
-    others = [error_item(words, text) for words, text in advice.items() if words not in texts.values()]
+    listed = {error["message"] for error in api}
+    others = [error for error in errors["others"] if error["message"] not in listed]
     return [
-        *blocks, "## TLS", "The first entry that is a part of the message applies.", "\n".join(tls),
-        "## Connections, startup and files", "Each entry is a part of the message.", "\n".join(others),
+        *blocks, "## TLS", "The first entry that is a part of the message applies.", error_list(errors["tls"]),
+        "## Connections, startup and files", "Each entry is a part of the message.", error_list(others),
     ]
 
 

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use kv_cmdline::complete::shells;
 use kv_cmdline::{Failure, Voice, examples, help, parse};
 
-use crate::{manual, programs};
+use crate::{manual, programs, reference};
 
 const HELP: &str = "\
 kv: a distributed key-value store, compatible with etcd 3.7
@@ -104,6 +104,7 @@ pub(crate) fn main(word: &str, words: &[OsString]) -> ExitCode {
         ("completions", _) => {
             usage_error("completions needs a shell: bash, zsh, fish or powershell")
         }
+        (reference::COMMAND, []) => print(format!("{:#}\n", reference::tables()).as_bytes()),
         (other, _) => usage_error(&format!("unknown command {other:?}{}", suggestion(other))),
     }
 }

@@ -11,6 +11,7 @@ mod about;
 mod allocator;
 mod manual;
 mod programs;
+mod reference;
 
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;

@@ -49,6 +49,7 @@ use rustix::fs::Mode;
 use self::bucket::Bucket;
 use self::catalog::Chain;
 use self::codec::{Key, Keys};
+pub use self::metrics::initial_metrics;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 

@@ -79,6 +79,11 @@ impl Metrics {
     }
 }
 
+/// Returns the metrics of an archiver that has done nothing, in the Prometheus text format.
+pub fn initial_metrics() -> String {
+    Metrics::default().text()
+}
+
 impl Service for Metrics {
     async fn call(&self, request: Request<RequestBody>, _: Arc<Remote>) -> Response<Body> {
         match request.uri().path() {

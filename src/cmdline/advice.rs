@@ -9,6 +9,40 @@ use kv_net::tls;
 
 use crate::failure::Failure;
 
+/// The parts of messages under which the reference lists the advice. The API and TLS have their own tables.
+pub const MESSAGE_PARTS: &[(Cause, &str)] = {
+    use Cause::*;
+    use LocalCause::*;
+    &[
+        (NothingListens, "nothing listens on"),
+        (Lookup, "dial tcp: lookup"),
+        (Deadline, "context deadline exceeded"),
+        (Local(AddressInUse), "address already in use"),
+        (
+            Local(NoAdvertisedUrl),
+            "--advertise-client-urls is required",
+        ),
+        (Local(UrlScheme), "URL scheme must be http"),
+        (
+            Local(UrlScheme),
+            "first path segment in URL cannot contain colon",
+        ),
+        (Local(Removed), "permanently removed from the cluster"),
+        (
+            Local(NoMemberList),
+            "could not retrieve cluster information",
+        ),
+        (Local(MemberCount), "member count is unequal"),
+        (Local(DirectoryInUse), "is in use by another process"),
+        (Local(OtherMember), "the flags describe member"),
+        (Local(Damaged), "damaged data in"),
+        (Local(NameNotListed), "couldn't find local name"),
+        (Local(DiskFull), "no space left on device"),
+        (Local(NoAccess), "permission denied"),
+        (Local(DirectoryNotEmpty), "not empty or could not be read"),
+    ]
+};
+
 /// Returns the problem behind a failed TLS handshake, and its fix.
 pub fn for_tls(cause: tls::Cause) -> (&'static str, &'static str) {
     use tls::Cause::*;
@@ -63,9 +97,7 @@ pub fn for_tls(cause: tls::Cause) -> (&'static str, &'static str) {
 }
 
 /// Returns an explanation, followed by commands to run.
-///
-/// A quoted comment is the part of the message under which `packaging/reference.py` lists the advice.
-fn for_cause(cause: Cause) -> Option<String> {
+pub fn for_cause(cause: Cause) -> Option<String> {
     use ApiError::*;
     use Cause::*;
     use LocalCause::*;
@@ -75,15 +107,12 @@ fn for_cause(cause: Cause) -> Option<String> {
             &format!("{problem}.\n{fix}")
         }
         // Connection errors.
-        // "nothing listens on"
         NothingListens => {
             "Start a server here:        kv server\n\
              Or start a test cluster:    kv local up\n\
              Or use another address:     --endpoints=HOST:2379, or ETCDCTL_ENDPOINTS"
         }
-        // "dial tcp: lookup"
         Lookup => "The name of an endpoint has no address; see --endpoints and ETCDCTL_ENDPOINTS.",
-        // "context deadline exceeded"
         Deadline => {
             "No server answered in time. To find out why:  kv doctor\n\
              To wait longer:  --command-timeout=30s"
@@ -174,62 +203,49 @@ fn for_cause(cause: Cause) -> Option<String> {
         }
         Api(MemberNotFound) => "IDs and names of all members:  kv ctl member list",
         // Server startup errors.
-        // "address already in use"
         Local(AddressInUse) => {
             "Another program has this port, often another server. To find it:  ss -ltnp\n\
              To use the ports 4000 and 4001:  kv server --port=4000\n\
              For other addresses, see --listen-client-urls and --listen-peer-urls. A proxy has --listen-addr."
         }
-        // "--advertise-client-urls is required"
         Local(NoAdvertisedUrl) => {
             "Add the address that clients connect to:  --advertise-client-urls=http://HOST:2379"
         }
-        // "URL scheme must be http", "first path segment in URL cannot contain colon"
         Local(UrlScheme) => "Write the address with its scheme:  http://HOST:PORT",
-        // "permanently removed from the cluster"
         Local(Removed) => {
             "To add this member again:\n\
              \x20 kv ctl member add NAME --peer-urls=URL\n\
              Then start it with the settings that this command prints."
         }
-        // "could not retrieve cluster information"
         Local(NoMemberList) => {
             "No member in --initial-cluster answers, except this one. The flag must list all members, and one of the \
              others must be running.\n\
              To list the members:  kv ctl member list\n\
              For a new cluster:  --initial-cluster-state=new"
         }
-        // "member count is unequal"
         Local(MemberCount) => {
             "--initial-cluster has to list the members of the cluster and no others:  kv ctl member list\n\
              A new member has to be added before it is started:  kv ctl member add NAME --peer-urls=URL"
         }
-        // "is in use by another process"
         Local(DirectoryInUse) => {
             "A server runs on this data already. Stop it first, or choose another --data-dir.\n\
              To find its process:  lsof +D DIRECTORY"
         }
-        // "the flags describe member"
         Local(OtherMember) => {
             "This data belongs to another member or cluster. Choose another --data-dir, or give the flags it began with."
         }
-        // "damaged data in"
         Local(Damaged) => {
             "A broken disk or another program has changed the files. If other members have the data, start \
              this one with an empty --data-dir, and it receives all data from them. Otherwise restore a snapshot, which loses all later writes:\n\
              \x20 kv utl snapshot restore BACKUP --data-dir=NEW"
         }
-        // "couldn't find local name"
         Local(NameNotListed) => {
             "--initial-cluster must contain this member:  --name=a with --initial-cluster=a=http://HOST:2380,…"
         }
-        // "no space left on device"
         Local(DiskFull) => "The disk is full:  df -h",
-        // "permission denied"
         Local(NoAccess) => {
             "This user has no access to the file. Compare its owner (ls -ld) with the user (id)."
         }
-        // "not empty or could not be read"
         Local(DirectoryNotEmpty) => {
             "A restore never overwrites data. Choose a new --data-dir, or stop the member and rename its directory."
         }
@@ -271,36 +287,11 @@ mod tests {
 
     #[test]
     fn all_advice_fits_80_columns() {
-        let causes = [
-            Cause::Deadline,
-            Cause::Tls(tls::Cause::ClientCertificateMissing),
-            Cause::Tls(tls::Cause::ClientExpired),
-            Cause::Tls(tls::Cause::ClientUntrusted),
-            Cause::Tls(tls::Cause::ClientRejected),
-            Cause::Tls(tls::Cause::ServerUnsupported),
-            Cause::Tls(tls::Cause::ServerExpired),
-            Cause::Tls(tls::Cause::ServerUntrusted),
-            Cause::Tls(tls::Cause::ServerMisnamed),
-            Cause::Tls(tls::Cause::ServerUnnamed),
-            Cause::Tls(tls::Cause::ServerWithoutTls),
-            Cause::Tls(tls::Cause::Closed),
-            Cause::NothingListens,
-            Cause::Lookup,
-            Cause::Local(LocalCause::AddressInUse),
-            Cause::Local(LocalCause::NoAdvertisedUrl),
-            Cause::Local(LocalCause::UrlScheme),
-            Cause::Local(LocalCause::Removed),
-            Cause::Local(LocalCause::NoMemberList),
-            Cause::Local(LocalCause::MemberCount),
-            Cause::Local(LocalCause::DirectoryInUse),
-            Cause::Local(LocalCause::OtherMember),
-            Cause::Local(LocalCause::Damaged),
-            Cause::Local(LocalCause::NameNotListed),
-            Cause::Local(LocalCause::DiskFull),
-            Cause::Local(LocalCause::NoAccess),
-            Cause::Local(LocalCause::DirectoryNotEmpty),
-        ];
-        for cause in ApiError::ALL.iter().copied().map(Cause::Api).chain(causes) {
+        let api = ApiError::ALL.iter().copied().map(Cause::Api);
+        let tls = tls::MESSAGE_PARTS.map(|(cause, _)| Cause::Tls(cause));
+        let others = MESSAGE_PARTS.iter().map(|(cause, _)| *cause);
+
+        for cause in api.chain(tls).chain(others) {
             let text = crate::terminal::fit(&paragraph(&Failure::caused(Some(cause), "")), 80);
             assert!(
                 text.lines().all(|line| line.chars().count() <= 80),

@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
 use parking_lot::Mutex;
+use prometheus::core::Collector;
+use prometheus::proto::MetricType;
 use prometheus::{
     Counter, CounterVec, Encoder, Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec,
     IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
@@ -41,7 +43,7 @@ impl Doubling {
     }
 }
 
-fn register<C: prometheus::core::Collector + Clone + 'static>(metric: prometheus::Result<C>) -> C {
+fn register<C: Collector + Clone + 'static>(metric: prometheus::Result<C>) -> C {
     let metric = metric.expect("a metric of the table is well formed");
     REGISTRY
         .register(Box::new(metric.clone()))
@@ -88,19 +90,24 @@ fn histograms(name: &str, help: &str, labels: &[&str], buckets: Vec<f64>) -> His
 }
 
 macro_rules! table {
-    ($($name:ident: $kind:ident = $make:expr;)*) => {
-        $(pub static $name: LazyLock<$kind> = LazyLock::new(|| $make);)*
+    ($([$title:literal] $($name:ident: $kind:ident = $make:expr;)*)*) => {
+        $($(pub static $name: LazyLock<$kind> = LazyLock::new(|| $make);)*)*
 
         /// Registers every metric, so that unused ones are exported as zero.
         fn register_all() {
-            $(LazyLock::force(&$name);)*
+            $($(LazyLock::force(&$name);)*)*
+        }
+
+        /// Returns the title and the metrics of each section of the table.
+        pub fn sections() -> Vec<(&'static str, Vec<Description>)> {
+            vec![$(($title, vec![$(Description::of(&*$name)),*])),*]
         }
     };
 }
 
-// docs/reference/metrics.md is generated from this table. The comment after an empty line is the title of a section.
+// docs/reference/metrics.md is generated from this table.
 table! {
-    // The member and its role in the cluster.
+    ["The member and its role in the cluster"]
     HAS_LEADER: IntGauge = gauge("etcd_server_has_leader", "1 if this member knows a leader");
     IS_LEADER: IntGauge = gauge("etcd_server_is_leader", "1 if this member leads");
     IS_LEARNER: IntGauge = gauge("etcd_server_is_learner", "1 if this member is a learner");
@@ -131,7 +138,7 @@ table! {
     FEATURE_ENABLED: IntGaugeVec = gauges("etcd_server_feature_enabled", "1 for a feature gate that is on", &["name", "stage"]);
     CLUSTER_VERSION: IntGaugeVec = gauges("etcd_cluster_version", "1 for the version the cluster runs at", &["cluster_version"]);
 
-    // Disks.
+    ["Disks"]
     WAL_FSYNC: Histogram = histogram("etcd_disk_wal_fsync_duration_seconds", "Time to make log records durable", DISK);
     WAL_WRITE: Histogram = histogram("etcd_disk_wal_write_duration_seconds", "Time to write log records", DISK);
     WAL_WRITE_BYTES: IntGauge = gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the log");
@@ -143,7 +150,7 @@ table! {
     SNAP_DB_FSYNC: Histogram = histogram("etcd_snap_db_fsync_duration_seconds", "Time to make a received database durable", DISK);
     SNAP_DB_SAVE: Histogram = histogram("etcd_snap_db_save_total_duration_seconds", "Time to receive a database", SNAPSHOT_TRANSFER);
 
-    // Always zero, for etcd's dashboards.
+    ["Always zero, for etcd's dashboards"]
     BACKEND_REBALANCE: Histogram = histogram("etcd_debugging_disk_backend_commit_rebalance_duration_seconds", "Always empty: no pages are balanced", DISK);
     BACKEND_SPILL: Histogram = histogram("etcd_debugging_disk_backend_commit_spill_duration_seconds", "Always empty: no pages are split", DISK);
     BACKEND_WRITE: Histogram = histogram("etcd_debugging_disk_backend_commit_write_duration_seconds", "Always empty: only whole commits are measured", DISK);
@@ -155,7 +162,7 @@ table! {
     SNAP_MARSHAL: Histogram = histogram("etcd_debugging_snap_save_marshalling_duration_seconds", "Always empty: there are no snapshot files", DISK);
     SNAP_SAVE: Histogram = histogram("etcd_debugging_snap_save_total_duration_seconds", "Always empty: there are no snapshot files", DISK);
 
-    // Network.
+    ["Network"]
     GRPC_SENT_BYTES: IntCounter = counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of messages sent to clients");
     GRPC_RECEIVED_BYTES: IntCounter = counter("etcd_network_client_grpc_received_bytes_total", "Bytes of messages received from clients");
     STREAM_FAILURES: IntCounterVec = counters("etcd_network_server_stream_failures_total", "Streams that failed", &["Type", "API"]);
@@ -176,7 +183,7 @@ table! {
     ACTIVE_PEERS: IntGaugeVec = gauges("etcd_network_active_peers", "1 for a peer that is connected", &["Local", "Remote"]);
     KNOWN_PEERS: IntGaugeVec = gauges("etcd_network_known_peers", "1 for every member, this one included", &["Local", "Remote"]);
 
-    // Key-value store.
+    ["Key-value store"]
     DB_SIZE: IntGauge = gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the database on disk");
     DB_SIZE_IN_USE: IntGauge = gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes of the database that are live");
     RANGES: IntCounter = counter("etcd_mvcc_range_total", "Ranges read");
@@ -200,14 +207,14 @@ table! {
     DB_COMPACTION_LAST: IntGauge = gauge("etcd_debugging_mvcc_db_compaction_last", "Unix time of the last compaction");
     DB_COMPACTION_KEYS: IntCounter = counter("etcd_debugging_mvcc_db_compaction_keys_total", "Revisions removed by compactions");
 
-    // The v2 store.
+    ["The v2 store"]
     STORE_READS: IntCounterVec = counters("etcd_debugging_store_reads_total", "Reads of v2 keys", &["action"]);
     STORE_WRITES: IntCounterVec = counters("etcd_debugging_store_writes_total", "Changes of v2 keys, and attempts", &["action"]);
     STORE_EXPIRES: IntCounter = counter("etcd_debugging_store_expires_total", "Nodes of the v2 store that expired");
     STORE_WATCH_REQUESTS: IntCounter = counter("etcd_debugging_store_watch_requests_total", "Requests to wait for changes of v2 keys");
     STORE_WATCHERS: IntGauge = gauge("etcd_debugging_store_watchers", "Clients that wait for changes of v2 keys");
 
-    // Leases, alarms and users.
+    ["Leases, alarms and users"]
     LEASES_GRANTED: IntCounter = counter("etcd_debugging_lease_granted_total", "Leases granted");
     LEASES_REVOKED: IntCounter = counter("etcd_debugging_lease_revoked_total", "Leases revoked");
     LEASES_RENEWED: IntCounter = counter("etcd_debugging_lease_renewed_total", "Leases renewed by this member");
@@ -216,22 +223,22 @@ table! {
     ALARMS: IntGaugeVec = gauges("etcd_debugging_server_alarms", "Alarms raised and not cleared", &["server_id", "alarm_type"]);
     AUTH_REVISION: IntGauge = gauge("etcd_debugging_auth_revision", "Revision of users and roles");
 
-    // Latency of the watch send loop.
+    ["Latency of the watch send loop"]
     WATCH_STREAM_DURATION: Histogram = histogram("etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds", "Time to hand a response to a watch stream", REQUEST);
     WATCH_STREAM_PER_EVENT: Histogram = histogram("etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds", "Time to hand a response to a watch stream, per event", REQUEST);
     WATCH_CONTROL_DURATION: Histogram = histogram("etcd_debugging_server_watch_send_loop_control_stream_duration_seconds", "Time to hand a control response to a watch stream", REQUEST);
     WATCH_PROGRESS_DURATION: Histogram = histogram("etcd_debugging_server_watch_send_loop_progress_duration_seconds", "Time to hand progress to a watch stream", REQUEST);
 
-    // Calls over gRPC.
+    ["Calls over gRPC"]
     GRPC_STARTED: IntCounterVec = counters("grpc_server_started_total", "Calls started", &["grpc_type", "grpc_service", "grpc_method"]);
     GRPC_HANDLED: IntCounterVec = counters("grpc_server_handled_total", "Calls ended, by code", &["grpc_type", "grpc_service", "grpc_method", "grpc_code"]);
     GRPC_RECEIVED: IntCounterVec = counters("grpc_server_msg_received_total", "Messages received", &["grpc_type", "grpc_service", "grpc_method"]);
     GRPC_SENT: IntCounterVec = counters("grpc_server_msg_sent_total", "Messages sent", &["grpc_type", "grpc_service", "grpc_method"]);
 
-    // Process.
+    ["Process"]
     FD_USED: IntGauge = gauge("os_fd_used", "Open files");
     FD_LIMIT: IntGauge = gauge("os_fd_limit", "Limit of open files");
-    PROCESS_CPU: Gauge = real("process_cpu_seconds_total", "Processor time used");
+    PROCESS_CPU: Gauge = real(CPU_TIME, "Processor time used");
     PROCESS_OPEN_FDS: IntGauge = gauge("process_open_fds", "Open files");
     PROCESS_MAX_FDS: IntGauge = gauge("process_max_fds", "Limit of open files");
     PROCESS_RESIDENT: IntGauge = gauge("process_resident_memory_bytes", "Resident memory");
@@ -242,14 +249,14 @@ table! {
     TASKS: IntGauge = gauge("go_goroutines", "Asynchronous tasks, in place of Go's goroutines");
     THREADS: IntGauge = gauge("go_threads", "Threads of the operating system");
 
-    // Proxy and scrapes.
+    ["Proxy and scrapes"]
     // etcd exports the proxy's metrics from every server too.
     PROXY_WATCHERS: IntGauge = gauge("etcd_grpc_proxy_watchers_coalescing_total", "Watchers that the proxy serves from its own watches");
     PROXY_EVENTS: IntCounter = counter("etcd_grpc_proxy_events_coalescing_total", "Responses with events that the proxy did not have to receive, because watchers share a watch");
     SCRAPES: IntCounterVec = counters("promhttp_metric_handler_requests_total", "Scrapes, by HTTP status", &["code"]);
     SCRAPES_IN_FLIGHT: IntGauge = gauge("promhttp_metric_handler_requests_in_flight", "Scrapes being answered");
 
-    // Only in kv.
+    ["Only in kv"]
     CERTIFICATE_DAYS: GaugeVec = reals("kv_tls_certificate_days_left", "Days until a certificate of this member expires", &["file"]);
     CLIENT_CERTIFICATE_DAYS: GaugeVec = reals("kv_tls_client_certificate_days_left", "Days until the certificate of a client expires, if that is within a month", &["name"]);
     CLUSTER_KEY: IntGaugeVec = gauges("kv_cluster_key", "1 for the generations of the cluster key that this member trusts; the first one signs", &["generations"]);
@@ -316,6 +323,35 @@ pub static GRPC_HANDLING: LazyLock<HistogramVec> = LazyLock::new(|| {
     )
 });
 
+/// This metric is exported as a counter, but is stored in a gauge because a counter cannot be set.
+const CPU_TIME: &str = "process_cpu_seconds_total";
+
+/// What the reference says about a metric. A scrape cannot show this: it omits metrics that have no sample yet.
+pub struct Description {
+    pub name: String,
+    pub kind: &'static str,
+    pub help: String,
+    pub labels: Vec<String>,
+}
+
+impl Description {
+    pub fn of(metric: &dyn Collector) -> Description {
+        let definition = metric.desc()[0];
+        let kind = match metric.collect()[0].get_field_type() {
+            MetricType::HISTOGRAM => "histogram",
+            MetricType::GAUGE if definition.fq_name != CPU_TIME => "gauge",
+            _ => "counter",
+        };
+
+        Description {
+            name: definition.fq_name.clone(),
+            kind,
+            help: definition.help.clone(),
+            labels: definition.variable_labels.clone(),
+        }
+    }
+}
+
 /// Returns all metrics in the Prometheus text format.
 pub fn text() -> String {
     register_all();
@@ -335,8 +371,7 @@ pub fn proxy_text() -> String {
 
 fn write(mut families: Vec<prometheus::proto::MetricFamily>) -> String {
     for family in &mut families {
-        // CPU time must be exported as a counter, but is stored in a gauge because a counter cannot be set.
-        if family.name() == "process_cpu_seconds_total" {
+        if family.name() == CPU_TIME {
             as_counter(family);
         }
     }
@@ -356,7 +391,7 @@ fn as_counter(family: &mut prometheus::proto::MetricFamily) {
         metric.set_counter(counter);
     }
 
-    family.set_field_type(prometheus::proto::MetricType::COUNTER);
+    family.set_field_type(MetricType::COUNTER);
     family.set_metric(metrics);
 }
 
@@ -381,7 +416,9 @@ mod tests {
     #[test]
     fn the_dashboard_uses_only_existing_metrics() {
         let board = include_str!("../../packaging/grafana.json");
-        let text = text();
+        let mut known = Vec::from_iter(sections().into_iter().flat_map(|(_, metrics)| metrics));
+        known.push(Description::of(&*GRPC_HANDLING));
+
         let words = board.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let asked = words.filter(|word| {
             ["etcd_", "grpc_server_", "process_"]
@@ -391,11 +428,7 @@ mod tests {
         let mut count = 0;
         for name in asked {
             let family = name.strip_suffix("_bucket").unwrap_or(name);
-            // A metric with labels is exported only after its first sample, so also search this file's source for its
-            // name.
-            let known = text.contains(&format!("# TYPE {family} "))
-                || include_str!("lib.rs").contains(&format!("\"{family}\""));
-            assert!(known, "{name}");
+            assert!(known.iter().any(|metric| metric.name == family), "{name}");
             count += 1;
         }
         assert!(count > 20, "{count}");

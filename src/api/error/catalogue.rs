@@ -70,6 +70,11 @@ macro_rules! refusals_with_values {
             $($name { $($field: $type),* },)*
         }
 
+        impl $list {
+            /// The gRPC code and the format string of each row.
+            pub const TEMPLATES: &[(Code, &str)] = &[$((Code::$code, $text),)*];
+        }
+
         impl From<$list> for Status {
             #[cold]
             fn from(refusal: $list) -> Status {
@@ -321,7 +326,8 @@ mod tests {
 
     #[test]
     fn size_limits_are_recognised_in_both_directions() {
-        let (length, limit) = (5, 4);
+        let length = 5;
+        let limit = 4;
         let cases = [
             (Detailed::ReceivedTooLarge { length, limit }, true),
             (Detailed::DecompressedTooLarge { limit }, true),

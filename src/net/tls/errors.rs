@@ -12,7 +12,7 @@ const OUTSIDE_VALIDITY: &str = "certificate has expired or is not yet valid";
 
 /// A part of the text for each cause. The first matching row applies. `remote error` means that the server rejected the
 /// client.
-const TEXTS: [(Cause, &str); 11] = [
+pub const MESSAGE_PARTS: [(Cause, &str); 11] = [
     (
         Cause::ClientCertificateMissing,
         "remote error: tls: certificate required",
@@ -140,7 +140,12 @@ impl Cause {
 
     /// Recognises a TLS error that another process has sent as text.
     pub fn from_remote(text: &str) -> Option<Cause> {
-        Some(TEXTS.iter().find(|(_, part)| text.contains(part))?.0)
+        Some(
+            MESSAGE_PARTS
+                .iter()
+                .find(|(_, part)| text.contains(part))?
+                .0,
+        )
     }
 
     /// Returns true if the server has rejected the client.

@@ -28,7 +28,7 @@ pub use self::cluster_key::{
 };
 pub(crate) use self::connect::Connector;
 pub(crate) use self::errors::reworded;
-pub use self::errors::{Cause, Mismatch, Objection, mismatch, refusal, rejection};
+pub use self::errors::{Cause, MESSAGE_PARTS, Mismatch, Objection, mismatch, refusal, rejection};
 pub use self::self_signed::make as make_certificate;
 pub use self::settings::{Policy, Settings};
 pub use self::summary::Summary;
