@@ -34,6 +34,19 @@ const REFUSED: &str = "connection refused";
 /// Part of each error with which a member reports damage.
 const DAMAGED: &str = "damaged data";
 
+/// The start of the reason in `/health` of a member that cannot commit, forward or receive entries.
+const BLOCKED: &str = "BLOCKED:";
+
+/// What each member is asked for. Each variant includes those before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Depth {
+    Status,
+    /// Two samples of the metrics.
+    Metrics,
+    /// A linearizable read, and `/health`.
+    Health,
+}
+
 /// Why a member has not hashed its data, and its message.
 #[derive(Debug)]
 pub enum HashError {
@@ -81,7 +94,7 @@ pub struct Cluster {
     pub members: Vec<Member>,
     pub nodes: Vec<MemberProbe>,
     pub alarms: Vec<AlarmMember>,
-    /// The latency of a linearizable read, or its error.
+    /// The latency of a linearizable read, or its error if it works at no member.
     pub read: Option<Result<Duration, String>>,
     /// Whether authentication is enabled, if known.
     pub auth_enabled: Option<bool>,
@@ -118,6 +131,10 @@ pub struct MemberProbe {
     pub refusal: Option<ApiError>,
     /// The reason in `/health`, if the status request failed and the server is unhealthy. That page needs no login.
     pub unhealthy: Option<String>,
+    /// Why the server cannot commit, forward or receive entries, according to its `/health`.
+    pub blocked: Option<String>,
+    /// The latency of a linearizable read at this server, or its error. `None` if it could not be tried.
+    pub read: Option<Result<Duration, String>>,
     pub metrics: Metrics,
     /// The server's previous sample of metrics, taken `SAMPLE_INTERVAL` before the current one.
     pub before: Metrics,
@@ -177,8 +194,13 @@ impl MemberProbe {
             .filter(|reason| !reason.is_empty())?;
         let reason = reason.replace(char::is_control, "?");
 
-        self.problem = format!("its /health reports {reason}");
-        self.unhealthy = Some(reason);
+        self.blocked = reason
+            .strip_prefix(BLOCKED)
+            .map(|text| text.trim().to_string());
+        if self.status.is_none() {
+            self.problem = format!("its /health reports {reason}");
+            self.unhealthy = Some(reason);
+        }
         Some(())
     }
 
@@ -212,7 +234,7 @@ impl MemberProbe {
         Some((self.metrics.get(name)? - self.before.get(name)?) / SAMPLE_INTERVAL.as_secs_f64())
     }
 
-    async fn ask(mut self, config: &Config) -> MemberProbe {
+    async fn ask(mut self, config: &Config, depth: Depth) -> MemberProbe {
         let client = match client_of(&self.endpoint, config).await {
             Ok(client) => client,
             Err(error) => return self.failed(error),
@@ -229,6 +251,23 @@ impl MemberProbe {
                 None => self.problem = "no answer in time".into(),
             },
             Err(error) => return self.failed(error),
+        }
+
+        // A learner rejects linearizable reads.
+        let is_voter = self
+            .status
+            .as_ref()
+            .is_some_and(|status| !status.is_learner);
+        if depth == Depth::Health && is_voter {
+            self.read = match timed_read(&client).await {
+                // An old etcd sends its status without a login. A missing login says nothing about its health.
+                Err(error)
+                    if error.is(ApiError::UserEmpty) || error.is(ApiError::InvalidAuthToken) =>
+                {
+                    None
+                }
+                result => Some(result.map_err(|error| error.to_string())),
+            };
         }
         self
     }
@@ -338,26 +377,27 @@ pub(crate) fn has_full_disk(status: &StatusResponse) -> bool {
 impl Cluster {
     /// Fetches the status of every member. Finds the members through the endpoints in `config`.
     pub async fn fetch_status(config: &Config) -> Cluster {
-        Cluster::ask(config, false).await
+        Cluster::ask(config, Depth::Status).await
     }
 
-    /// Queries all members concurrently. If `measures` is true, also takes two samples of their metrics.
-    async fn ask(config: &Config, measures: bool) -> Cluster {
+    /// Queries all members concurrently.
+    async fn ask(config: &Config, depth: Depth) -> Cluster {
         let ask = async |endpoint: String, advertised: bool| {
             let node = MemberProbe {
                 endpoint,
                 advertised,
                 ..MemberProbe::default()
             };
-            let mut node = node.ask(config).await;
-            if node.is_unexplained() {
+            let mut node = node.ask(config, depth).await;
+            let may_be_blocked = depth == Depth::Health && node.status.is_some();
+            if may_be_blocked || node.is_unexplained() {
                 node.read_health(config).await;
             }
 
             node.is_distrusted = config.distrust(&node.endpoint).is_some();
             node.is_hidden = node.refuses() && node.is_distrusted;
 
-            if measures && !node.is_silent() {
+            if depth >= Depth::Metrics && !node.is_silent() {
                 let endpoint = config.only(&node.endpoint).endpoint(&node.endpoint);
                 node.measure(endpoint).await;
             }
@@ -395,21 +435,31 @@ impl Cluster {
 
     /// Fetches status, metrics and alarms. This reads no keys, so it can run every second.
     pub async fn sample(config: &Config) -> Cluster {
-        let (cluster, alarms) = tokio::join!(Cluster::ask(config, true), alarms(config));
+        Cluster::ask_with_alarms(config, Depth::Metrics).await
+    }
+
+    async fn ask_with_alarms(config: &Config, depth: Depth) -> Cluster {
+        let (cluster, alarms) = tokio::join!(Cluster::ask(config, depth), alarms(config));
         let alarms = alarms.unwrap_or_default();
         Cluster { alarms, ..cluster }
     }
 
-    /// Fetches status, metrics, alarms, auth status and the dominant key prefix, and times a linearizable read.
+    /// Fetches status, metrics, alarms, auth status and the dominant key prefix, and tries a read at each member.
     pub async fn inspect(config: &Config) -> Cluster {
         let (mut cluster, read, auth_enabled, heaviest) = tokio::join!(
-            Cluster::sample(config),
+            Cluster::ask_with_alarms(config, Depth::Health),
             read(config),
             auth_enabled(config),
             heaviest(config),
         );
 
-        cluster.read = Some(read.map_err(|error| error.to_string()));
+        // The read through `--endpoints` may have reached the only member that fails.
+        let latencies = cluster
+            .nodes
+            .iter()
+            .filter_map(|node| node.read.clone()?.ok());
+        let fastest = latencies.min();
+        cluster.read = Some(read.or_else(|error| fastest.ok_or_else(|| error.to_string())));
         cluster.auth_enabled = auth_enabled.ok();
         cluster.heaviest = heaviest.unwrap_or_default();
         cluster
@@ -483,9 +533,10 @@ impl Cluster {
         from_peer.await.or(Some(Silence::NotServing))
     }
 
-    /// Returns the members that can hash their data. A learner rejects the request.
+    /// Returns the members that can hash their data. A learner rejects the request, and a blocked member times out.
     fn comparable(&self) -> impl Iterator<Item = (&MemberProbe, &StatusResponse)> {
-        self.alive().filter(|(_, status)| !status.is_learner)
+        self.alive()
+            .filter(|(node, status)| !status.is_learner && node.blocked.is_none())
     }
 
     /// Hashes the data of each member at the newest revision that all of them have.
@@ -764,8 +815,12 @@ async fn read(config: &Config) -> kv_client::Result<Duration> {
 
     // Do not time the first read, because it also connects and logs in.
     probe(&client, true).await?;
+    timed_read(&client).await
+}
+
+async fn timed_read(client: &Client) -> kv_client::Result<Duration> {
     let start = Instant::now();
-    probe(&client, false).await?;
+    probe(client, false).await?;
     Ok(start.elapsed())
 }
 

@@ -6,6 +6,7 @@
 mod archive;
 mod cluster;
 mod explain;
+mod links;
 mod load;
 mod rules;
 

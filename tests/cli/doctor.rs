@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::net::TcpStream;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
@@ -402,6 +403,32 @@ fn reports_a_slow_network_and_a_lagging_member() {
     keep_writing(&runtime, &writer, 2);
     target.wait_for(&["lagging"]);
     runtime.shutdown_background();
+}
+
+#[test]
+#[ignore = "full set: slow"]
+fn reports_a_member_that_the_others_cannot_dial() {
+    let dir = TempDir::new("doctor-one-way");
+    let prepare = |number| Server::prepare_member(dir.path(), number, &[]);
+    let mut servers: Vec<Server> = (0..3).map(prepare).collect();
+
+    // The proxy in front of the last member's peer port forwards nothing while the test holds this lock.
+    let gate = Arc::new(Mutex::new(()));
+    let proxy_gate = gate.clone();
+    let port = between(servers[2].peer_port(), move |_| drop(proxy_gate.lock()));
+    servers[2].set_advertised_peer_port(port);
+    let servers = Server::found(servers);
+
+    // The doctor must find the other members through this one.
+    let target = Target::of([&servers[0]]);
+    let closed = gate.lock().expect("an unpoisoned lock");
+    ask_until(
+        || target.sh("kv doctor"),
+        |report| report.contains("broken: m0 and m1 cannot reach m2;"),
+    );
+
+    drop(closed);
+    ask_until(|| target.conditions(), |seen| !seen.contains("broken-link"));
 }
 
 /// A proxy falsifies the first member's responses: its clock, its version and the hash of its data.

@@ -92,7 +92,10 @@ fn fix_of_silence(node: &MemberProbe) -> String {
                           data directory away, and start it with --initial-cluster-state=existing. The writes that only \
                           it has are lost, so keep that directory."
             .into(),
-        Some(Silence::NotServing) => format!("A member that starts waits for a quorum, and for space on its disk.\n{LOG}"),
+        Some(Silence::NotServing) => format!(
+            "A member that starts waits for a quorum, and for space on its disk. The other members must be able to dial \
+             its peer URL.\n{LOG}"
+        ),
         None => format!(
             "Check that its machine runs, and the network:  nc -vz {}\n{LOG}",
             without_scheme(&node.endpoint).replacen(':', " ", 1)
@@ -100,7 +103,7 @@ fn fix_of_silence(node: &MemberProbe) -> String {
     }
 }
 
-/// Reports the members that answer only at `/health`. Other rules name a lost quorum as the cause.
+/// Reports the members that answer only at `/health`. Other rules name a lost quorum or a blocked link as the cause.
 pub(crate) fn unhealthy(cluster: &Cluster) -> Vec<Finding> {
     let report = |node: &MemberProbe| {
         finding(
@@ -113,7 +116,8 @@ pub(crate) fn unhealthy(cluster: &Cluster) -> Vec<Finding> {
             "Fix the other problems in this list first. If there are none, read its log.",
         )
     };
-    cluster.unhealthy().map(report).collect()
+    let nodes = cluster.unhealthy().filter(|node| node.blocked.is_none());
+    nodes.map(report).collect()
 }
 
 pub(crate) fn unknown_caller(cluster: &Cluster) -> Vec<Finding> {

@@ -188,6 +188,26 @@ pub(crate) fn no_agreement(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
+/// Finds members at which a read fails, while it works at another. [`no_agreement`] reports that it works at none.
+pub(crate) fn reads_fail(cluster: &Cluster) -> Vec<Finding> {
+    if !matches!(cluster.read, Some(Ok(_))) {
+        return Vec::new();
+    }
+
+    each(cluster, |node, status, name| {
+        let error = node.read.as_ref()?.as_ref().err()?;
+        let is_reported = status.leader == 0 || node.blocked.is_some();
+        (!is_reported).then(|| {
+            finding(
+                Level::Broken,
+                format!("Linearizable reads at {name} fail"),
+                error,
+                format!("{FIX_OTHERS} If there are none, read its log."),
+            )
+        })
+    })
+}
+
 pub(crate) fn slow_agreement(cluster: &Cluster) -> Vec<Finding> {
     const SLOW_READ: Duration = Duration::from_millis(500);
     let Some(Ok(took)) = cluster.read else {

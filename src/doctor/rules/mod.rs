@@ -7,6 +7,7 @@ mod addresses;
 mod consensus;
 mod data;
 mod members;
+mod network;
 mod performance;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,7 @@ use kv_api::etcdserverpb::StatusResponse;
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, MemberProbe};
+use super::links::Link;
 
 /// How urgent a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,6 +80,8 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
     ("no-quorum", consensus::no_quorum),
     ("disk-full", data::disk_full),
     ("unreachable", addresses::unreachable),
+    ("broken-link", network::broken_link),
+    ("blocked", network::blocked),
     ("unhealthy", addresses::unhealthy),
     ("data-differs", data::data_differs),
     ("corrupt", data::corrupt),
@@ -88,6 +92,7 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
     ("no-leader", consensus::no_leader),
     ("leaders-differ", consensus::leaders_differ),
     ("no-agreement", consensus::no_agreement),
+    ("reads-fail", consensus::reads_fail),
     ("slow-agreement", consensus::slow_agreement),
     ("not-compared", data::not_compared),
     ("nearly-full", data::nearly_full),
@@ -147,7 +152,7 @@ pub fn examine(cluster: &Cluster) -> Vec<(&'static str, Finding)> {
     found
 }
 
-/// The findings as JSON, for `kv doctor` and the console.
+/// The findings as JSON, for `kv doctor` and the console. If a link is broken, `links` lists all links.
 pub fn to_json(cluster: &Cluster, findings: &[(&str, Finding)]) -> Value {
     let findings = findings.iter().map(|(name, finding)| {
         json!({
@@ -158,7 +163,13 @@ pub fn to_json(cluster: &Cluster, findings: &[(&str, Finding)]) -> Value {
             "fix": finding.fix,
         })
     });
-    json!({ "summary": cluster.summary(), "findings": Vec::from_iter(findings) })
+    let mut report = json!({ "summary": cluster.summary(), "findings": Vec::from_iter(findings) });
+
+    let links = cluster.links();
+    if links.iter().any(Link::is_broken) {
+        report["links"] = links.iter().map(|link| link.to_json(cluster)).collect();
+    }
+    report
 }
 
 /// Runs `test` for each member that answered, and collects the findings.
@@ -174,10 +185,15 @@ fn each(
 
 /// Joins names as in `m1, m2 and m3`.
 fn list<T: AsRef<str>>(names: &[T]) -> String {
+    join(names, "and")
+}
+
+/// Joins names with commas, and the last one with `conjunction`.
+fn join<T: AsRef<str>>(names: &[T], conjunction: &str) -> String {
     let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
     match names.split_last() {
         Some((last, [])) => last.to_string(),
-        Some((last, others)) => format!("{} and {last}", others.join(", ")),
+        Some((last, others)) => format!("{} {conjunction} {last}", others.join(", ")),
         None => String::new(),
     }
 }

@@ -17,6 +17,10 @@ use crate::cluster::HashError;
 
 /// Three healthy members. `m1` is the leader.
 fn healthy() -> Cluster {
+    healthy_of(3)
+}
+
+fn healthy_of(size: u64) -> Cluster {
     let member = |id: u64| Member {
         id,
         name: format!("m{id}"),
@@ -48,8 +52,8 @@ fn healthy() -> Cluster {
         ..MemberProbe::default()
     };
     Cluster {
-        members: (1..=3).map(member).collect(),
-        nodes: (1..=3).map(node).collect(),
+        members: (1..=size).map(member).collect(),
+        nodes: (1..=size).map(node).collect(),
         alarms: Vec::new(),
         read: Some(Ok(Duration::from_millis(1))),
         ..Cluster::default()
@@ -127,6 +131,136 @@ fn mixed_versions_of_kv_are_listed_with_their_levels() {
     assert!(
         evidence.contains("kv 0.2.0 (API 3.7.1, level 2)"),
         "{evidence}"
+    );
+}
+
+fn fail_read(cluster: &mut Cluster, at: usize) {
+    cluster.nodes[at].read = Some(Err("context deadline exceeded".into()));
+}
+
+/// Metrics that identify the kind of server.
+const KV: &str = "kv_stalled 0\n";
+const ETCD: &str = "";
+
+/// Gives each member the `common` metrics and those of its links. In `broken`, `1>2` is one direction, and `1-2` both.
+/// A round trip to member N takes N ms.
+fn break_links(cluster: &mut Cluster, common: &str, broken: &str) {
+    let size = cluster.nodes.len();
+    for from in 1..=size {
+        let mut text = format!("{common}etcd_server_id{{server_id=\"{from}\"}} 1\n");
+        for to in (1..=size).filter(|to| *to != from) {
+            let spellings = [
+                format!("{from}>{to}"),
+                format!("{from}-{to}"),
+                format!("{to}-{from}"),
+            ];
+            let active = u8::from(!spellings.iter().any(|link| broken.contains(link.as_str())));
+            text += &format!(
+                "etcd_network_active_peers{{Local=\"{from}\",Remote=\"{to}\"}} {active}\n\
+                 etcd_network_peer_round_trip_time_seconds_sum{{To=\"{to}\"}} {to}\n\
+                 etcd_network_peer_round_trip_time_seconds_count{{To=\"{to}\"}} 1000\n"
+            );
+        }
+
+        cluster.nodes[from - 1].before = Metrics::parse(&text);
+        cluster.nodes[from - 1].metrics = Metrics::parse(&text);
+    }
+}
+
+#[test]
+fn broken_link_is_named_with_its_consequence() {
+    let report = |size: u64, server: &str, broken: &str| {
+        let mut cluster = healthy_of(size);
+        break_links(&mut cluster, server, broken);
+        let finding = network::broken_link(&cluster).remove(0);
+        format!("{}: {}", finding.level.name(), finding.problem)
+    };
+
+    for server in [KV, ETCD] {
+        assert_eq!(
+            report(3, server, "2-3"),
+            "risk: m2 cannot reach m3; if m1 fails, the cluster stops"
+        );
+        assert_eq!(
+            report(3, server, "1-2"),
+            "broken: m1 cannot reach m2; writes at m2 fail; if m3 fails, the cluster stops"
+        );
+        assert_eq!(
+            report(3, server, "1-3 2-3"),
+            "broken: m3 cannot reach m1 or m2; writes at m3 fail; if m1 or m2 fails, the cluster stops"
+        );
+        assert_eq!(
+            report(2, server, "1-2"),
+            "broken: m1 cannot reach m2; no member reaches a majority, so writes fail"
+        );
+        assert_eq!(
+            report(5, server, "2-3"),
+            "risk: m2 cannot reach m3; if one end of a broken link becomes the leader, writes at the other fail"
+        );
+    }
+
+    assert_eq!(
+        report(5, KV, "3>1"),
+        "broken: m3 cannot reach m1; writes at m3 fail"
+    );
+    assert_eq!(
+        report(3, KV, "1>3 2>3"),
+        "broken: m1 and m2 cannot reach m3; writes at m3 fail; if m1 or m2 fails, the cluster stops"
+    );
+    assert_eq!(
+        report(5, ETCD, "1>3 2>3"),
+        "risk: m1 and m2 cannot reach m3; etcd may fail with only one direction, and kv needs both"
+    );
+}
+
+#[test]
+fn learner_does_not_count_towards_a_connected_majority() {
+    let mut cluster = healthy_of(4);
+    cluster.members[3].is_learner = true;
+    break_links(&mut cluster, KV, "2-3");
+
+    let problem = &network::broken_link(&cluster)[0].problem;
+    assert_eq!(
+        problem,
+        "m2 cannot reach m3; if m1 fails, the cluster stops"
+    );
+}
+
+#[test]
+fn broken_link_shows_each_direction_with_its_round_trip() {
+    let mut cluster = healthy();
+    break_links(&mut cluster, KV, "2>3");
+
+    let finding = &network::broken_link(&cluster)[0];
+    let evidence = "m1 reaches m2 (2.0 ms) and m3 (3.0 ms)\n\
+                    m2 reaches m1 (1.0 ms), but not m3\n\
+                    m3 reaches m1 (1.0 ms) and m2 (2.0 ms)";
+    assert_eq!(finding.evidence, evidence);
+    assert!(
+        finding.fix.contains("m2:  nc -vz 10.0.0.3 2380"),
+        "{finding:?}"
+    );
+
+    let links = &to_json(&cluster, &[])["links"];
+    assert_eq!(
+        links[3],
+        json!({ "from": "m2", "to": "m3", "state": "broken", "round_trip_ms": null })
+    );
+    assert_eq!(
+        links[5],
+        json!({ "from": "m3", "to": "m2", "state": "up", "round_trip_ms": 2.0 })
+    );
+}
+
+#[test]
+fn blocked_member_is_reported_with_the_name_of_its_peer() {
+    let mut cluster = healthy();
+    cluster.nodes[2].blocked = Some("no entries from 1, for 12 s".into());
+
+    let evidence = &network::blocked(&cluster)[0].evidence;
+    assert_eq!(
+        evidence,
+        "its /health reports: no entries from m1, for 12 s"
     );
 }
 
@@ -243,12 +377,61 @@ fn each_rule_detects_its_condition() {
             c.nodes[0].unhealthy = Some("RANGE ERROR".into());
             show(c, "", "kv_disk_free_bytes 0\n");
         }),
+        (&[], |c| break_links(c, KV, "")),
+        (&["broken-link"], |c| break_links(c, KV, "2-3")),
+        // The links to a member that is down, removed or has just started are not broken.
+        (&["unreachable", "no-redundancy"], |c| {
+            break_links(c, KV, "1>3 2>3");
+            silence(c, 2);
+        }),
+        (&["even-members"], |c| {
+            break_links(c, KV, "1-3 2-3");
+            c.members.truncate(2);
+        }),
+        (&[], |c| {
+            // A start in the future is recent however slowly this test runs.
+            let start = Timestamp::now().as_second() + 3600;
+            break_links(c, &format!("process_start_time_seconds {start}\n"), "2-3");
+        }),
+        // The link is down in only one sample.
+        (&[], |c| {
+            break_links(c, KV, "");
+            let before = c.nodes[1].before.clone();
+            break_links(c, KV, "2>3");
+            c.nodes[1].before = before;
+        }),
+        // A load balancer has sent the metrics of another member.
+        (&[], |c| {
+            break_links(c, KV, "");
+            c.nodes[0].before = c.nodes[1].before.clone();
+            c.nodes[0].metrics = c.nodes[1].metrics.clone();
+        }),
+        // etcd has never reached a peer, so it has no series.
+        (&["broken-link"], |c| {
+            let id = r#"etcd_server_id{server_id="1"} 1"#;
+            show(c, id, id);
+        }),
+        (&["reads-fail"], |c| fail_read(c, 2)),
+        (&["no-leader"], |c| {
+            fail_read(c, 2);
+            status(c, 2).leader = 0;
+        }),
+        (&["blocked"], |c| {
+            fail_read(c, 2);
+            c.nodes[2].blocked = Some("no entries".into());
+        }),
+        (&["blocked"], |c| {
+            silence(c, 2);
+            c.nodes[2].unhealthy = Some("BLOCKED:no entries".into());
+            c.nodes[2].blocked = Some("no entries".into());
+        }),
         (&["no-leader"], |c| status(c, 2).leader = 0),
         (&["leaders-differ"], |c| status(c, 2).leader = 3),
         (&["clusters-differ"], |c| {
             status(c, 2).header.as_mut().unwrap().cluster_id = 8;
         }),
         (&["no-agreement"], |c| {
+            (0..3).for_each(|at| fail_read(c, at));
             c.read = Some(Err("context deadline exceeded".into()));
         }),
         (&["slow-agreement"], |c| {
