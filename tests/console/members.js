@@ -49,6 +49,28 @@ export function memberTests(target) {
     await tab.sees("The previous value is compacted");
   });
 
+  test("the page shows the links to a member that the others cannot dial", async (tab, cluster) => {
+    const { followers: [victim, other] } = await cluster.roles();
+    const links = tab.page.getByRole("group", { name: "Links" });
+    const row = ({ name }) => links.getByRole("row", { name: new RegExp(`^${name}`) });
+    const cell = (from, to) => row(from).getByRole("cell").nth(cluster.members.indexOf(to));
+    await tab.open("members");
+    await tab.sees("3 of 3 members answer");
+
+    victim.relay.cut(true);
+    try {
+      await tab.sees(`cannot reach ${victim.name};`);
+      await tab.sees("Broken", cell(other, victim));
+      await tab.sees(/[\d.]+ ms/, cell(victim, other));
+      if (target.name === "kv") await tab.inspect("broken-link");
+    } finally {
+      victim.relay.cut(false);
+    }
+
+    await links.waitFor({ state: "detached" });
+    await cluster.ready();
+  });
+
   test("the page reports a member that dies, keeps working, and recovers", async (tab, cluster) => {
     // `kv console` loses the first of its endpoints.
     const victim = cluster.members[0];

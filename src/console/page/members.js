@@ -1,9 +1,9 @@
-// The view "Members": the state of each member, the findings of `kv doctor`, charts, and maintenance.
+// The view "Members": the state of each member, broken links, the findings of `kv doctor`, charts, and maintenance.
 
 import { html, useState } from "./preact.js";
 import { call, useAction, useCall } from "./api.js";
 import { Chart } from "./chart.js";
-import { UNKNOWN, bytes, capitalize, count, duration, number, percent } from "./format.js";
+import { UNKNOWN, bytes, capitalize, count, duration, number, percent, rounded } from "./format.js";
 import { dialog, session } from "./state.js";
 import { Badge, Button, Dialog, Disclosure, Empty, Failure, Header, Notice, Pending, Table, finish } from "./ui.js";
 
@@ -26,6 +26,7 @@ export function health({ data, error }) {
   if (down) return { tone, text: `${count(down, "member")} down` };
   if (!data.leader) return { tone, text: "No leader" };
   if (data.alarms.length) return { tone: "bad", text: count(data.alarms.length, "alarm") };
+  if (data.links) return { tone, text: "Broken link" };
   if (lagging) return { tone, text: `${lagging.name} lags` };
   return problems.length ? { tone, text: count(problems.length, "problem") } : { tone: "good", text: "Healthy" };
 }
@@ -105,6 +106,28 @@ function Member({ member, manage, tls }) {
     </tr>`;
 }
 
+function Reach({ link }) {
+  if (!link) return UNKNOWN;
+  if (link.state === "broken") return html`<${Badge} tone="bad">Broken<//>`;
+  if (link.state === "unknown") return html`<span class="muted">Unknown</span>`;
+  return link.round_trip_ms == null ? "Connected" : `${rounded(link.round_trip_ms)} ms`;
+}
+
+/** Shows which member reaches which, with the round trips. */
+function Links({ links }) {
+  const names = [...new Set(links.map(({ from }) => from))];
+  const between = (from, to) => links.find((link) => link.from === from && link.to === to);
+  return html`
+    <h2>Links and round trips</h2>
+    <${Table} label="Links" headings=${["From", ...names.map((name) => `To ${name}`)]}>
+      ${names.map((from) => html`
+        <tr key=${from}>
+          <th scope="row"><b>${from}</b></th>
+          ${names.map((to) => html`<td><${Reach} link=${between(from, to)} /></td>`)}
+        </tr>`)}
+    <//>`;
+}
+
 function Findings({ findings }) {
   const summary = ({ level, problem }) => html`
     <${Badge} tone=${LEVEL_TONES[level]}>${capitalize(level)}<//><span class="what">${problem}</span>`;
@@ -170,6 +193,7 @@ export function Members({ cluster }) {
         <${Table} label="Members" kind="members" headings=${headings.filter(Boolean)}>
           ${data.members.map((member) => html`<${Member} key=${member.id} member=${member} manage=${manage} tls=${tls} />`)}
         <//>
+        ${data.links && html`<${Links} links=${data.links} />`}
         ${data.findings.length > 0 && html`<div class="section-head"><h2>Findings</h2>${data.alarms.length > 0 && disarm}</div>`}
         <${Findings} findings=${data.findings} />
         <h2>Last hour</h2>
