@@ -11,6 +11,7 @@ use kv_api::error::{Error, without_prefix};
 use kv_base::tables::{Batch, View};
 use kv_base::{Fault, Reason};
 use kv_cmdline::{Exit, Failure};
+use kv_raft::StoppedMember;
 use kv_state::machine::snapshot::{Export, ReadError, Status};
 use kv_state::machine::{Machine, snapshot};
 use kv_state::mvcc::{HashKv, Store};
@@ -39,6 +40,7 @@ pub(crate) fn stat(path: &Path) -> Result<(), Failure> {
 pub enum Database {
     Saved(Saved),
     Member(MemberTables),
+    Replayed(Box<Replayed>),
     Etcd(Box<EtcdFile>),
 }
 
@@ -53,9 +55,7 @@ impl Database {
         if let Some(dir) = dir
             && kv_storage::tables::exists(&RealDisk, dir)
         {
-            let member = MemberTables::open(dir, timeout)?;
-            member.compare_with_log(dir);
-            return Ok(Database::Member(member));
+            return Database::of_member(dir, timeout);
         }
 
         let saved = Saved::open(path).map_err(refused)?;
@@ -66,12 +66,34 @@ impl Database {
         })
     }
 
+    /// Opens the tables in `snap`. If the member was killed, its last writes are only in its log.
+    fn of_member(snap: &Path, timeout: Duration) -> Result<Database, Failure> {
+        let log = snap.with_file_name("wal");
+        let member = MemberTables::open(snap, timeout)?;
+        if member.includes(&log) {
+            return Ok(Database::Member(member));
+        }
+
+        // The replay locks the directory itself.
+        drop(member);
+        if let Some(replayed) = Replayed::open(snap) {
+            return Ok(Database::Replayed(replayed.into()));
+        }
+
+        kv_cmdline::remark(format_args!(
+            "Warning: the write-ahead log in {} may have changes that are not in this database yet. To include them, start \
+             and stop the member once, with --force-new-cluster if the other members are lost.",
+            log.display()
+        ));
+        MemberTables::open(snap, timeout).map(Database::Member)
+    }
+
     /// Verifies the SHA-256 digest at the end of the file.
     pub fn check_digest(&self) -> Result<(), Failure> {
         let saved = match self {
             Database::Saved(saved) => saved,
             Database::Etcd(file) => &file.saved,
-            Database::Member(_) => return Err(WITHOUT_DIGEST.into()),
+            Database::Member(_) | Database::Replayed(_) => return Err(WITHOUT_DIGEST.into()),
         };
 
         let expected = saved.digest().ok_or(WITHOUT_DIGEST)?;
@@ -125,7 +147,12 @@ impl Database {
         match self {
             Database::Saved(saved) => snapshot::try_read(&mut bar.wrap_read(saved.stream()), keep),
             Database::Member(member) => {
-                snapshot::try_read(&mut bar.wrap_read(member.stream()?), keep)
+                let stream = ExportReader::new(&member.machine()?, &member.tables);
+                snapshot::try_read(&mut bar.wrap_read(stream), keep)
+            }
+            Database::Replayed(member) => {
+                let stream = ExportReader::new(&member.machine, &*member.view);
+                snapshot::try_read(&mut bar.wrap_read(stream), keep)
             }
             Database::Etcd(file) => {
                 let size = bar.length().unwrap_or_default() as f64;
@@ -150,6 +177,7 @@ impl Database {
                 let machine = member.machine()?;
                 hash(&machine.store, &member.tables, revision)
             }
+            Database::Replayed(member) => hash(&member.machine.store, &*member.view, revision),
             Database::Etcd(file) => {
                 self.check_etcd_digest()?;
                 file.contents()?;
@@ -223,21 +251,11 @@ impl MemberTables {
         })
     }
 
-    /// Warns if the write-ahead log may contain changes that the tables in `snap` lack. A member acknowledges a change
-    /// once it is in the log, and writes it to the tables later.
-    fn compare_with_log(&self, snap: &Path) {
-        let log = snap.with_file_name("wal");
+    /// Returns true if the write-ahead log in `log` is readable, and has no entry that these tables lack.
+    fn includes(&self, log: &Path) -> bool {
         let flushed = self.tables.flushed();
         let is_whole = |end: Option<Position>| end.is_none_or(|end| end.index <= flushed);
-        if wal::end(&RealDisk, &log).is_ok_and(is_whole) {
-            return;
-        }
-
-        kv_cmdline::remark(format_args!(
-            "Warning: the write-ahead log in {} may have changes that are not in this database yet. To include them, start \
-             and stop the member once, with --force-new-cluster if the other members are lost.",
-            log.display()
-        ));
+        wal::end(&RealDisk, log).is_ok_and(is_whole)
     }
 
     /// Loads the state machine, and fails if the tables are incomplete. A server would refuse such tables, but a
@@ -254,14 +272,30 @@ impl MemberTables {
             ))
         }
     }
+}
 
-    /// Returns the snapshot stream that the member would send.
-    fn stream(&self) -> Result<ExportReader<'_>, Fault> {
-        let machine = self.machine()?;
-        Ok(ExportReader {
-            export: Export::begin(&machine),
-            tables: &self.tables,
-            piece: Bytes::new(),
+/// The state of a stopped member after the last entry of its log.
+pub struct Replayed {
+    machine: Machine,
+    view: Box<dyn View + Send + Sync>,
+    /// Holds the directory lock.
+    _member: StoppedMember,
+}
+
+impl Replayed {
+    /// Returns `None` if the log is not next to `snap`, is damaged, or does not continue the tables.
+    fn open(snap: &Path) -> Option<Replayed> {
+        if !snap.ends_with("member/snap") {
+            return None;
+        }
+
+        let data_dir = snap.parent()?.parent()?;
+        let member = StoppedMember::open(data_dir, None).ok()?;
+        let (machine, view, _) = member.load().ok()?;
+        Some(Replayed {
+            machine,
+            view: Box::new(view),
+            _member: member,
         })
     }
 }
@@ -286,8 +320,19 @@ pub(crate) fn retry_while_in_use<T>(
 /// Reads a snapshot export as a byte stream.
 struct ExportReader<'a> {
     export: Export,
-    tables: &'a Tables,
+    tables: &'a dyn View,
     piece: Bytes,
+}
+
+impl<'a> ExportReader<'a> {
+    /// Returns the snapshot stream that the member would send.
+    fn new(machine: &Machine, tables: &'a dyn View) -> ExportReader<'a> {
+        ExportReader {
+            export: Export::begin(machine),
+            tables,
+            piece: Bytes::new(),
+        }
+    }
 }
 
 impl Read for ExportReader<'_> {

@@ -315,7 +315,7 @@ fn a_restored_member_serves_what_was_saved() {
 
 /// A member acknowledges a write once it is in the WAL, and writes it to the tables later.
 #[test]
-fn restore_warns_if_the_wal_of_a_crashed_member_has_newer_writes() {
+fn restore_includes_the_wal_of_a_crashed_member_or_warns() {
     let dir = TempDir::new("utl-crashed");
     let place = |name: &str| {
         let place = dir.path().join(name);
@@ -338,7 +338,15 @@ fn restore_warns_if_the_wal_of_a_crashed_member_has_newer_writes() {
         new.restart();
         (output, ctl(&new, "get a"))
     };
+    assert_eq!(restored("replayed"), (String::new(), "a\n2\n".into()));
+
+    let wal = old.data_dir().join("member/wal");
+    let elsewhere = dir.path().join("wal");
+    fs::rename(&wal, &elsewhere).expect("a log");
+    fs::write(&wal, "not a log").expect("a file");
     let (output, found) = restored("lacking");
+    fs::remove_file(&wal).expect("a file");
+    fs::rename(&elsewhere, &wal).expect("a log");
     assert!(
         output.starts_with("! Warning: the write-ahead log in "),
         "{output}"
