@@ -166,3 +166,34 @@ fn killed_force_new_cluster_can_be_repeated() {
         is_interrupted
     });
 }
+
+/// A start applies old logins again. Their tokens may have expired long before.
+#[test]
+fn start_after_a_kill_revives_no_token() {
+    let dir = TempDir::new("killed-token");
+    let flags = ["--backend-batch-interval=1h", "--bcrypt-cost=4"];
+    let mut server = Server::start(dir.path(), &flags);
+    let url = server.client_url();
+    for words in ["user add root:pw", "auth enable"] {
+        let output = run(&format!("kv {words} --endpoints={url}"), false);
+        assert!(output.status.success(), "{}", text(&output));
+    }
+
+    let post = |words: &str| {
+        text(&run(
+            &format!("curl -s --noproxy '*' {url}/v3/{words}"),
+            false,
+        ))
+    };
+    let login = post(r#"auth/authenticate -d '{"name":"root","password":"pw"}'"#);
+    let login: serde_json::Value = serde_json::from_str(&login).expect("JSON");
+    let token = login["token"].as_str().expect("a token");
+    let write = format!(r#"kv/put -H 'Authorization: {token}' -d '{{"key":"YQ=="}}'"#);
+    let answer = post(&write);
+    assert!(answer.contains("revision"), "{answer}");
+
+    server.kill();
+    server.restart();
+    let answer = post(&write);
+    assert!(answer.contains("invalid auth token"), "{answer}");
+}

@@ -95,6 +95,8 @@ impl Components {
         let end = committed.next_index();
         if committed > applied && log.has_all(applied.next_index()..end) {
             self.applier.apply_before(end).await?;
+            // These entries can be of any age, so the tokens of their logins may have expired.
+            state.machine.write().auth.forget_tokens();
         }
 
         let (adapter, apply) =

@@ -209,6 +209,11 @@ impl Auth {
         }
     }
 
+    /// Deletes all tokens on this member.
+    pub fn forget_tokens(&mut self) {
+        self.tokens.clear();
+    }
+
     /// Creates a token for a user whose password was verified at auth revision `checked`. `index` is the index of the
     /// previous log entry, and becomes part of the token: see [`tokens::index`].
     pub(crate) fn authenticate(
