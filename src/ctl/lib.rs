@@ -16,6 +16,7 @@ mod flags;
 mod input;
 mod long_call;
 mod render;
+mod reply;
 mod reporter;
 mod shell;
 mod tables;

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::context::Context;
 use crate::render::{JsonStyle, Page, Render};
+use crate::reply::Reply;
 
 /// Show and clear the alarms that block writes
 #[derive(Debug, Args)]
@@ -49,7 +50,7 @@ impl Alarm {
         if let Command::List = self.command {
             return match context.table_style()? {
                 Some(style) => style.print(&mut table(&raised.alarms)),
-                None => context.print(&raised),
+                None => context.print(&Reply(&raised)),
             };
         }
 
@@ -66,7 +67,7 @@ impl Alarm {
             }
             return Ok(());
         }
-        context.print(&disarmed)
+        context.print(&Reply(&disarmed))
     }
 }
 
@@ -92,16 +93,17 @@ fn describe(alarm: &AlarmMember) -> String {
     format!("{member}{kind}")
 }
 
-impl Render for AlarmResponse {
+impl Render for Reply<'_, AlarmResponse> {
     fn simple(&self, page: &mut Page) {
-        self.alarms
+        self.0
+            .alarms
             .iter()
             .for_each(|alarm| page.line(describe(alarm)));
     }
 
     fn fields(&self, page: &mut Page) {
-        page.header(&self.header);
-        for alarm in &self.alarms {
+        page.header(&self.0.header);
+        for alarm in &self.0.alarms {
             page.id("MemberID", alarm.member_id);
             page.field("AlarmType", alarm.alarm().as_str_name());
             page.line("");
@@ -109,10 +111,10 @@ impl Render for AlarmResponse {
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        style.message("AlarmResponse", self)
+        style.message("AlarmResponse", self.0)
     }
 
     fn protobuf(&self) -> Vec<u8> {
-        self.encode_to_vec()
+        self.0.encode_to_vec()
     }
 }

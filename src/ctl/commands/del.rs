@@ -19,6 +19,7 @@ use crate::commands::history::print_undo_hint;
 use crate::context::Context;
 use crate::input;
 use crate::render::{JsonStyle, Page, Render};
+use crate::reply::Reply;
 
 /// Delay before a range is deleted without `--range`, so that the user can interrupt the command.
 const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
@@ -88,7 +89,7 @@ impl Del {
             end: request.range_end.clone(),
         };
         let response = context.client().await?.kv().delete(request).await?;
-        let printed = context.print(&response);
+        let printed = context.print(&Reply(&response));
         let revision = response.header.unwrap_or_default().revision;
         print_undo_hint(context, &keys, response.deleted, revision);
         printed
@@ -172,23 +173,23 @@ impl Render for Preview {
     }
 }
 
-impl Render for DeleteRangeResponse {
+impl Render for Reply<'_, DeleteRangeResponse> {
     fn simple(&self, page: &mut Page) {
-        page.line(self.deleted);
-        self.prev_kvs.iter().for_each(|kv| page.key_value(kv));
+        page.line(self.0.deleted);
+        self.0.prev_kvs.iter().for_each(|kv| page.key_value(kv));
     }
 
     fn fields(&self, page: &mut Page) {
-        page.header(&self.header);
-        page.field("Deleted", self.deleted);
-        self.prev_kvs.iter().for_each(|kv| page.pair("Prev", kv));
+        page.header(&self.0.header);
+        page.field("Deleted", self.0.deleted);
+        self.0.prev_kvs.iter().for_each(|kv| page.pair("Prev", kv));
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        style.message("DeleteRangeResponse", self)
+        style.message("DeleteRangeResponse", self.0)
     }
 
     fn protobuf(&self) -> Vec<u8> {
-        self.encode_to_vec()
+        self.0.encode_to_vec()
     }
 }

@@ -10,6 +10,7 @@ use kv_cmdline::Failure;
 
 use crate::commands::lock::StopSignals;
 use crate::context::Context;
+use crate::reply::Reply;
 
 /// Session TTL: a leader that crashes keeps its leadership for up to this long.
 const TTL: Duration = Duration::from_secs(60);
@@ -48,7 +49,7 @@ async fn observe(name: &[u8], context: &mut Context) -> Result<(), Failure> {
         tokio::select! {
             () = stop.wait() => return Ok(()),
             leader = observer.next() => match leader {
-                Ok(leader) => context.print(&leader)?,
+                Ok(leader) => context.print(&Reply(&leader))?,
                 Err(_) => return Err(Failure::error("elect: observer lost")),
             },
         }
@@ -64,7 +65,7 @@ async fn campaign(name: &[u8], proposal: &[u8], context: &mut Context) -> Result
         return Err(Failure::error("elect: session expired"));
     }
 
-    context.print(&own)?;
+    context.print(&Reply(&own))?;
     tokio::select! {
         () = stop.wait() => {}
         () = session.lost() => return Err(Failure::error("elect: session expired")),

@@ -16,6 +16,7 @@ use serde_json::Value;
 use crate::commands::history::point;
 use crate::context::Context;
 use crate::render::{JsonStyle, Page, Render};
+use crate::reply::Reply;
 
 /// Read a key, a prefix or a range
 ///
@@ -138,7 +139,7 @@ impl Get {
         } else if let Some(style) = table_style {
             style.print_keys(&response.kvs, keys_only)
         } else {
-            context.print(&response)
+            context.print(&Reply(&response))
         }
     }
 
@@ -258,24 +259,24 @@ fn sort(order: &str, target: &str) -> Result<(SortOrder, SortTarget), Failure> {
     })
 }
 
-impl Render for RangeResponse {
+impl Render for Reply<'_, RangeResponse> {
     fn simple(&self, page: &mut Page) {
-        self.kvs.iter().for_each(|kv| page.key_value(kv));
+        self.0.kvs.iter().for_each(|kv| page.key_value(kv));
     }
 
     fn fields(&self, page: &mut Page) {
-        page.header(&self.header);
-        self.kvs.iter().for_each(|kv| page.pair("", kv));
-        page.field("More", self.more);
-        page.field("Count", self.count);
+        page.header(&self.0.header);
+        self.0.kvs.iter().for_each(|kv| page.pair("", kv));
+        page.field("More", self.0.more);
+        page.field("Count", self.0.count);
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        style.message("RangeResponse", self)
+        style.message("RangeResponse", self.0)
     }
 
     fn protobuf(&self) -> Vec<u8> {
-        self.encode_to_vec()
+        self.0.encode_to_vec()
     }
 }
 
@@ -288,7 +289,7 @@ impl Render for ValuesOnly {
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        self.0.json(style)
+        Reply(&self.0).json(style)
     }
 }
 

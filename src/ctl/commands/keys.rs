@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::context::Context;
 use crate::render::{JsonStyle, Page, Render};
+use crate::reply::Reply;
 
 /// Keys per range request. etcd counts all remaining keys for each page, so pages are large.
 const PAGE: i64 = 10_000;
@@ -76,6 +77,6 @@ impl Render for Names {
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        self.0.json(style)
+        Reply(&self.0).json(style)
     }
 }

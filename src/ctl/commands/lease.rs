@@ -22,6 +22,7 @@ use serde_json::{Map, Value, json};
 use crate::context::Context;
 use crate::done::Done;
 use crate::render::{JsonStyle, Page, Render, list_or_null};
+use crate::reply::Reply;
 use crate::tables::CONCURRENT_REQUESTS;
 
 const TTL_HINT: &str = "The TTL is a number of seconds:  kv lease grant 60";
@@ -92,7 +93,7 @@ async fn grant(ttl: &str, context: &mut Context) -> Result<(), Failure> {
     let lease = context.client().await?.lease();
     let response = lease.grant(LeaseGrantRequest { ttl, id: 0 }).await;
     let response = response.map_err(|error| failed("grant", error))?;
-    context.print(&response)
+    context.print(&Reply(&response))
 }
 
 async fn revoke(word: &OsStr, context: &mut Context) -> Result<(), Failure> {
@@ -121,7 +122,7 @@ async fn list(context: &mut Context) -> Result<(), Failure> {
             return style.print(&mut table);
         }
     }
-    context.print(&response)
+    context.print(&Reply(&response))
 }
 
 /// Returns a row for each of the leases that still exists.
@@ -206,12 +207,12 @@ async fn keep_alive(command: KeepAlive, context: &mut Context) -> Result<(), Fai
     let lease = context.client_without_timeout().await?.lease();
     if command.once {
         let response = lease.keep_alive_once(id).await.map_err(no_connection)?;
-        return context.print(&response);
+        return context.print(&Reply(&response));
     }
 
     let mut renewals = lease.keep_alive(id);
     while let Some(response) = renewals.next().await {
-        context.print(&response)?;
+        context.print(&Reply(&response))?;
     }
 
     let is_text = context.format()? == Format::Simple || context.table_style()?.is_some();
@@ -302,28 +303,28 @@ fn encoded(header: &Option<ResponseHeader>) -> Vec<u8> {
     header.unwrap_or_default().encode_to_vec()
 }
 
-impl Render for LeaseGrantResponse {
+impl Render for Reply<'_, LeaseGrantResponse> {
     fn simple(&self, page: &mut Page) {
         page.line(format_args!(
             "lease {} granted with TTL({}s)",
-            go::lease_id(self.id),
-            self.ttl
+            go::lease_id(self.0.id),
+            self.0.ttl
         ));
     }
 
     fn fields(&self, page: &mut Page) {
-        page.header(&self.header);
-        page.lease("ID", self.id);
-        page.field("TTL", self.ttl);
+        page.header(&self.0.header);
+        page.lease("ID", self.0.id);
+        page.field("TTL", self.0.ttl);
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        let lease = json!({ "ID": self.id, "TTL": self.ttl, "Error": self.error });
-        flat(&self.header, lease, style)
+        let lease = json!({ "ID": self.0.id, "TTL": self.0.ttl, "Error": self.0.error });
+        flat(&self.0.header, lease, style)
     }
 
     fn protobuf(&self) -> Vec<u8> {
-        encoded(&self.header)
+        encoded(&self.0.header)
     }
 }
 
@@ -383,53 +384,54 @@ impl Render for Remaining {
     }
 }
 
-impl Render for LeaseLeasesResponse {
+impl Render for Reply<'_, LeaseLeasesResponse> {
     fn simple(&self, page: &mut Page) {
-        page.line(format_args!("found {} leases", self.leases.len()));
-        for lease in &self.leases {
+        page.line(format_args!("found {} leases", self.0.leases.len()));
+        for lease in &self.0.leases {
             page.line(go::lease_id(lease.id));
         }
     }
 
     fn fields(&self, page: &mut Page) {
-        page.header(&self.header);
-        self.leases
+        page.header(&self.0.header);
+        self.0
+            .leases
             .iter()
             .for_each(|lease| page.lease("ID", lease.id));
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        let leases = self.leases.iter();
+        let leases = self.0.leases.iter();
         let leases = Value::from_iter(leases.map(|lease| json!({ "id": lease.id })));
-        flat(&self.header, json!({ "leases": leases }), style)
+        flat(&self.0.header, json!({ "leases": leases }), style)
     }
 
     fn protobuf(&self) -> Vec<u8> {
-        encoded(&self.header)
+        encoded(&self.0.header)
     }
 }
 
-impl Render for LeaseKeepAliveResponse {
+impl Render for Reply<'_, LeaseKeepAliveResponse> {
     fn simple(&self, page: &mut Page) {
         page.line(format_args!(
             "lease {} keepalived with TTL({})",
-            go::lease_id(self.id),
-            self.ttl
+            go::lease_id(self.0.id),
+            self.0.ttl
         ));
     }
 
     fn fields(&self, page: &mut Page) {
-        page.header(&self.header);
-        page.lease("ID", self.id);
-        page.field("TTL", self.ttl);
+        page.header(&self.0.header);
+        page.lease("ID", self.0.id);
+        page.field("TTL", self.0.ttl);
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        let lease = json!({ "ID": self.id, "TTL": self.ttl });
-        flat(&self.header, lease, style)
+        let lease = json!({ "ID": self.0.id, "TTL": self.0.ttl });
+        flat(&self.0.header, lease, style)
     }
 
     fn protobuf(&self) -> Vec<u8> {
-        encoded(&self.header)
+        encoded(&self.0.header)
     }
 }

@@ -16,6 +16,7 @@ use tokio::process::Child;
 
 use crate::child::{exit_text, not_started};
 use crate::context::Context;
+use crate::reply::Reply;
 
 /// The time that a command has between SIGTERM and SIGKILL. It is short, because another client may hold the lock.
 const GRACE: Duration = Duration::from_secs(2);
@@ -55,7 +56,7 @@ impl Lock {
         }
 
         let outcome = if command.is_empty() {
-            context.print(&own)?;
+            context.print(&Reply(&own))?;
             tokio::select! {
                 () = stop.wait() => Ok(()),
                 () = session.lost() => return Err(Failure::error("session expired")),

@@ -18,6 +18,7 @@ use crate::commands::get::is_serializable;
 use crate::context::Context;
 use crate::done::Summary;
 use crate::render::{JsonStyle, Page, Render};
+use crate::reply::Reply;
 
 /// Manage the servers of the cluster
 #[derive(Debug, Args)]
@@ -171,7 +172,7 @@ impl List {
         let linearizable = !is_serializable(&self.consistency)?;
         let cluster = context.client().await?.cluster();
         let response = cluster.list(MemberListRequest { linearizable }).await?;
-        context.print(&response)
+        context.print(&Reply(&response))
     }
 }
 
@@ -277,15 +278,15 @@ fn cells(member: &MemberRecord) -> [String; 6] {
     ]
 }
 
-impl Render for MemberListResponse {
+impl Render for Reply<'_, MemberListResponse> {
     fn formats(&self) -> &'static [Format] {
         use Format::*;
         &[Simple, Table, Json, Fields, Protobuf]
     }
 
     fn fields(&self, page: &mut Page) {
-        page.header(&self.header);
-        for member in &self.members {
+        page.header(&self.0.header);
+        for member in &self.0.members {
             page.id("ID", member.id);
             page.quoted("Name", &member.name);
             for url in &member.peer_urls {
@@ -310,6 +311,7 @@ impl Render for MemberListResponse {
                 "IS LEARNER",
             ],
             rows: self
+                .0
                 .members
                 .iter()
                 .map(|member| cells(member).to_vec())
@@ -325,7 +327,7 @@ impl Render for MemberListResponse {
             }
             vec![name, status, id, clients, peers]
         };
-        let mut rows: Vec<Vec<String>> = self.members.iter().map(row).collect();
+        let mut rows: Vec<Vec<String>> = self.0.members.iter().map(row).collect();
         rows.sort();
         Grid {
             heading: &["NAME", "STATUS", "ID", "CLIENT URL", "PEER URL"],
@@ -334,11 +336,11 @@ impl Render for MemberListResponse {
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        style.message("MemberListResponse", self)
+        style.message("MemberListResponse", self.0)
     }
 
     fn protobuf(&self) -> Vec<u8> {
-        self.encode_to_vec()
+        self.0.encode_to_vec()
     }
 }
 

@@ -16,6 +16,7 @@ use serde_json::Value;
 use crate::commands::lease::{lease_of_key, parse_id};
 use crate::context::Context;
 use crate::render::{JsonStyle, Page, Render};
+use crate::reply::Reply;
 
 /// Write a key, and replace its value if it exists
 ///
@@ -86,7 +87,7 @@ impl Put {
                 error.into()
             }
         })?;
-        context.print(&response)
+        context.print(&Reply(&response))
     }
 
     pub(crate) fn into_request(self, input: &mut impl Read) -> Result<PutRequest, Failure> {
@@ -136,22 +137,22 @@ fn missing_value() -> Failure {
     Failure::args("put command needs 1 argument and input from stdin or 2 arguments")
 }
 
-impl Render for PutResponse {
+impl Render for Reply<'_, PutResponse> {
     fn simple(&self, page: &mut Page) {
         page.line("OK");
-        self.prev_kv.iter().for_each(|kv| page.key_value(kv));
+        self.0.prev_kv.iter().for_each(|kv| page.key_value(kv));
     }
 
     fn fields(&self, page: &mut Page) {
-        page.header(&self.header);
-        self.prev_kv.iter().for_each(|kv| page.pair("Prev", kv));
+        page.header(&self.0.header);
+        self.0.prev_kv.iter().for_each(|kv| page.pair("Prev", kv));
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        style.message("PutResponse", self)
+        style.message("PutResponse", self.0)
     }
 
     fn protobuf(&self) -> Vec<u8> {
-        self.encode_to_vec()
+        self.0.encode_to_vec()
     }
 }

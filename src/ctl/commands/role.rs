@@ -23,6 +23,7 @@ use crate::arguments::text;
 use crate::context::Context;
 use crate::done::Done;
 use crate::render::{JsonStyle, Page, Render};
+use crate::reply::Reply;
 use crate::tables::CONCURRENT_REQUESTS;
 
 /// Manage sets of permissions
@@ -132,7 +133,7 @@ impl Role {
                 let response = auth.role_list(AuthRoleListRequest {}).await?;
                 match context.table_style()? {
                     Some(style) => style.print(&mut roles_table(&auth, response.roles).await?),
-                    None => context.print(&response),
+                    None => context.print(&Reply(&response)),
                 }
             }
             Command::GrantPermission(command) => command.run(context).await,
@@ -334,23 +335,23 @@ impl Render for Granted {
     }
 }
 
-impl Render for AuthRoleListResponse {
+impl Render for Reply<'_, AuthRoleListResponse> {
     fn simple(&self, page: &mut Page) {
-        self.roles.iter().for_each(|role| page.line(role));
+        self.0.roles.iter().for_each(|role| page.line(role));
     }
 
     fn fields(&self, page: &mut Page) {
-        page.header(&self.header);
-        let roles = self.roles.iter().map(|role| go::quote(role.as_bytes()));
+        page.header(&self.0.header);
+        let roles = self.0.roles.iter().map(|role| go::quote(role.as_bytes()));
         let roles: Vec<String> = roles.collect();
         page.field("Roles", roles.join(" "));
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        style.message("AuthRoleListResponse", self)
+        style.message("AuthRoleListResponse", self.0)
     }
 
     fn protobuf(&self) -> Vec<u8> {
-        self.encode_to_vec()
+        self.0.encode_to_vec()
     }
 }

@@ -24,6 +24,7 @@ use crate::commands::history::print_undo_hint;
 use crate::commands::put::Put;
 use crate::context::Context;
 use crate::render::{JsonStyle, Page, Render};
+use crate::reply::Reply;
 use crate::{arguments, input};
 
 /// Check conditions, and then read and write keys in one atomic step
@@ -86,7 +87,7 @@ impl Txn {
             }
         })?;
 
-        let printed = context.print(&response);
+        let printed = context.print(&Reply(&response));
         let deleted = response.responses.iter().map(|op| match &op.response {
             Some(Response::ResponseDeleteRange(deletion)) => deletion.deleted,
             _ => 0,
@@ -265,25 +266,29 @@ async fn operation(line: &[u8], voice: Voice) -> Result<RequestOp, Failure> {
     })
 }
 
-impl Render for TxnResponse {
+impl Render for Reply<'_, TxnResponse> {
     fn simple(&self, page: &mut Page) {
-        page.line(if self.succeeded { "SUCCESS" } else { "FAILURE" });
-        for response in self.responses.iter().filter_map(answer) {
+        page.line(if self.0.succeeded {
+            "SUCCESS"
+        } else {
+            "FAILURE"
+        });
+        for response in self.0.responses.iter().filter_map(answer) {
             page.line("");
             response.simple(page);
         }
     }
 
     fn fields(&self, page: &mut Page) {
-        page.header(&self.header);
-        page.field("Succeeded", self.succeeded);
-        for response in self.responses.iter().filter_map(answer) {
+        page.header(&self.0.header);
+        page.field("Succeeded", self.0.succeeded);
+        for response in self.0.responses.iter().filter_map(answer) {
             response.fields(page);
         }
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        let mut txn = style.message("TxnResponse", self);
+        let mut txn = style.message("TxnResponse", self.0);
         if let Some(Value::Array(responses)) = txn.get_mut("responses") {
             for response in responses {
                 *response = json!({ "Response": response });
@@ -293,16 +298,16 @@ impl Render for TxnResponse {
     }
 
     fn protobuf(&self) -> Vec<u8> {
-        self.encode_to_vec()
+        self.0.encode_to_vec()
     }
 }
 
-fn answer(op: &ResponseOp) -> Option<&dyn Render> {
+fn answer(op: &ResponseOp) -> Option<Box<dyn Render + '_>> {
     Some(match op.response.as_ref()? {
-        Response::ResponseRange(range) => range,
-        Response::ResponsePut(put) => put,
-        Response::ResponseDeleteRange(delete) => delete,
-        Response::ResponseTxn(txn) => txn,
+        Response::ResponseRange(range) => Box::new(Reply(range)),
+        Response::ResponsePut(put) => Box::new(Reply(put)),
+        Response::ResponseDeleteRange(delete) => Box::new(Reply(delete)),
+        Response::ResponseTxn(txn) => Box::new(Reply(txn)),
     })
 }
 
