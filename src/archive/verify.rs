@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use kv_client::history::Point;
 use kv_cmdline::Failure;
-use kv_ctl::Reporter;
+use kv_output::Reporter;
 use kv_utl::scratch::Scratch;
 use serde_json::json;
 

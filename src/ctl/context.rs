@@ -11,15 +11,12 @@ use kv_client::{Client, Config};
 use kv_cmdline::parse::Line;
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Exit, Failure, Format, Voice};
+use kv_output::{Render, RenderOptions, Reporter, TableStyle, render};
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::{Level, tool};
 use kv_text::quote_bytes_for_shell;
 
 use crate::flags::{GivenFlags, Globals, variable_name};
-use crate::render;
-use crate::render::{Render, RenderOptions};
-use crate::reporter::Reporter;
-use crate::tables::TableStyle;
 
 /// How long refused connections are retried, because a server that was just started may not be listening yet.
 const SERVER_START_TIMEOUT: Duration = Duration::from_secs(1);
@@ -313,7 +310,7 @@ impl Context {
 
     /// Prints a reply in the `--write-out` format.
     pub(crate) fn print(&mut self, reply: &dyn Render) -> Result<(), Failure> {
-        let bytes = render::render(reply, self.format()?, self.render_options()?)?;
+        let bytes = render(reply, self.format()?, self.render_options()?)?;
         self.write(&bytes)
     }
 

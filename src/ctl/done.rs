@@ -2,10 +2,9 @@
 
 use kv_api::etcdserverpb::{AuthUserAddResponse, ResponseHeader};
 use kv_cmdline::Format;
+use kv_output::{JsonStyle, Page, Render};
 use prost::Message;
 use serde_json::Value;
-
-use crate::render::{JsonStyle, Page, Render};
 
 /// The reply to a change: a sentence in the `simple` format, and the response header in the other formats.
 pub(crate) struct Done {

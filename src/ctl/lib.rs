@@ -15,24 +15,18 @@ mod done;
 mod flags;
 mod input;
 mod long_call;
-mod render;
 mod reply;
-mod reporter;
 mod shell;
-mod tables;
 mod v2;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-pub use commands::version::print_version;
 pub use context::{Context, Settings};
 pub use flags::Globals;
 use kv_cmdline::help::Group;
 use kv_cmdline::{Exit, Failure, Voice, about, definition, driver, examples, parse};
-pub use render::{JsonStyle, Page, Render, RenderOptions, render};
-pub use reporter::Reporter;
 
 /// The command line.
 #[derive(Debug, Parser)]

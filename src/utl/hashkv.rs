@@ -6,7 +6,7 @@ use std::path::Path;
 use clap::Args;
 use kv_cmdline::parse::Line;
 use kv_cmdline::{Failure, Format, Grid, parse, progress};
-use kv_ctl::{JsonStyle, Page, Render};
+use kv_output::{JsonStyle, Page, Render};
 use kv_state::mvcc::HashKv;
 use serde_json::{Value, json};
 

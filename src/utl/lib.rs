@@ -19,7 +19,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use kv_cmdline::parse::Line;
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Exit, Failure, Format, Voice, about, driver, parse, progress, write};
-use kv_ctl::{Render, RenderOptions, Reporter, print_version, render};
+use kv_output::{Render, RenderOptions, Reporter, print_version, render};
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::{Level, tool};
 use kv_text::go;

@@ -19,7 +19,7 @@ use kv_api::kvpb::{
 use kv_api::mvccpb::KeyValue;
 use kv_client::{Cause, Keys, Watcher};
 use kv_cmdline::{Failure, Voice, progress};
-use kv_ctl::Reporter;
+use kv_output::Reporter;
 use kv_state::machine::follow::PROVISIONAL_TTL;
 use prost::Message;
 use tokio::time::Instant;

@@ -9,6 +9,7 @@ use clap::Args;
 use kv_api::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, RangeRequest};
 use kv_client::history::Keys;
 use kv_cmdline::{Failure, Format, OWN, progress};
+use kv_output::{JsonStyle, Page, Render};
 use kv_text::counted;
 use kv_text::go;
 use prost::Message;
@@ -18,7 +19,6 @@ use crate::commands::get::{check_range_flags, key_range};
 use crate::commands::history::print_undo_hint;
 use crate::context::Context;
 use crate::input;
-use crate::render::{JsonStyle, Page, Render};
 use crate::reply::Reply;
 
 /// Delay before a range is deleted without `--range`, so that the user can interrupt the command.

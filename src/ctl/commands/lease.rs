@@ -15,15 +15,14 @@ use kv_api::etcdserverpb::{
 use kv_client::Client;
 use kv_cmdline::Column::{Name, Number, Text};
 use kv_cmdline::{Exit, Failure, Format, Table, Voice};
+use kv_output::{CONCURRENT_REQUESTS, JsonStyle, Page, Render, list_or_null};
 use kv_text::{format_duration, go};
 use prost::Message;
 use serde_json::{Map, Value, json};
 
 use crate::context::Context;
 use crate::done::Done;
-use crate::render::{JsonStyle, Page, Render, list_or_null};
 use crate::reply::Reply;
-use crate::tables::CONCURRENT_REQUESTS;
 
 const TTL_HINT: &str = "The TTL is a number of seconds:  kv lease grant 60";
 

@@ -9,6 +9,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_cmdline::{Failure, Format, Grid, Voice};
 use kv_net::Url;
+use kv_output::{JsonStyle, Page, Render};
 use kv_text::go;
 use prost::Message;
 use serde_json::Value;
@@ -17,7 +18,6 @@ use crate::arguments::text;
 use crate::commands::get::is_serializable;
 use crate::context::Context;
 use crate::done::Summary;
-use crate::render::{JsonStyle, Page, Render};
 use crate::reply::Reply;
 
 /// Manage the servers of the cluster

@@ -15,6 +15,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_client::prefix_end;
 use kv_cmdline::{Column, Failure, Table};
+use kv_output::{CONCURRENT_REQUESTS, JsonStyle, Page, Render};
 use kv_text::go;
 use prost::Message;
 use serde_json::Value;
@@ -22,9 +23,7 @@ use serde_json::Value;
 use crate::arguments::text;
 use crate::context::Context;
 use crate::done::Done;
-use crate::render::{JsonStyle, Page, Render};
 use crate::reply::Reply;
-use crate::tables::CONCURRENT_REQUESTS;
 
 /// Manage sets of permissions
 #[derive(Debug, Args)]

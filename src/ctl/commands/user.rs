@@ -8,12 +8,12 @@ use kv_api::authpb::UserAddOptions;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::*;
 use kv_cmdline::{Column, Failure, Table};
+use kv_output::CONCURRENT_REQUESTS;
 
 use crate::arguments::text;
 use crate::commands::role::{Granted, roles_table};
 use crate::context::Context;
 use crate::done::{Done, Summary};
-use crate::tables::CONCURRENT_REQUESTS;
 
 const COLUMNS: [Column; 2] = [Column::Name("USER"), Column::Text("ROLES")];
 

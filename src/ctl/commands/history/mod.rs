@@ -16,6 +16,7 @@ use kv_client::{Client, history};
 use kv_cmdline::Column::{Name, Number};
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Column, Failure, Format, Table};
+use kv_output::{JsonStyle, Render, TableStyle};
 use kv_text::go;
 pub(crate) use log::Log;
 use serde_json::{Value, json};
@@ -23,8 +24,6 @@ pub(crate) use undo::{Undo, print_undo_hint};
 pub(crate) use versions::History;
 
 use crate::context::Context;
-use crate::render::{JsonStyle, Render};
-use crate::tables::TableStyle;
 
 /// At a terminal, keys and author names are cut off after this many bytes.
 const MAX_SHOWN_BYTES: usize = 200;

@@ -8,16 +8,13 @@ use kv_api::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kv_api::mvccpb::Event;
 use kv_cmdline::Column::{Name, Number, Text};
 use kv_cmdline::{Exit, Failure, Format, Table};
+use kv_output::{JsonStyle, Page, Render, RenderOptions, Reporter, TableStyle, render};
 use kv_text::go;
 use prost::Message;
 use serde_json::{Value, json};
 
 use crate::child::{exit_text, not_started};
 use crate::context::Context;
-use crate::render;
-use crate::render::{JsonStyle, Page, Render, RenderOptions};
-use crate::reporter::Reporter;
-use crate::tables::TableStyle;
 
 /// The initial widths of the table's columns, because later events are not known yet. They fit 80 columns.
 const RESERVED_WIDTHS: [(&str, usize); 3] = [("EVENT", "DELETE".len()), ("KEY", 24), ("VALUE", 16)];
@@ -114,7 +111,7 @@ impl Printer {
 
     fn print(self, shown: &Shown, table: &mut Table) -> Result<(), Failure> {
         let Some(style) = TableStyle::new(self.format, self.render_options) else {
-            return kv_cmdline::write(&render::render(shown, self.format, self.render_options)?);
+            return kv_cmdline::write(&render(shown, self.format, self.render_options)?);
         };
 
         for event in &shown.response.events {

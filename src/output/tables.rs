@@ -10,19 +10,19 @@ use serde_json::Value;
 use crate::render::{RenderOptions, hex_escapes};
 
 /// Number of requests in progress, for a table that needs one request for each row.
-pub(crate) const CONCURRENT_REQUESTS: usize = 16;
+pub const CONCURRENT_REQUESTS: usize = 16;
 
 /// How a table shows keys and values, and how wide it may be.
 #[derive(Clone, Copy)]
-pub(crate) struct TableStyle {
+pub struct TableStyle {
     hex: bool,
     decode: bool,
-    pub(crate) terminal: Option<Terminal>,
+    pub terminal: Option<Terminal>,
 }
 
 impl TableStyle {
     /// Returns `None` unless `kv` has been asked for a table.
-    pub(crate) fn new(format: Format, options: RenderOptions) -> Option<TableStyle> {
+    pub fn new(format: Format, options: RenderOptions) -> Option<TableStyle> {
         let terminal = match format {
             _ if !options.is_kv => return None,
             Format::Table => options.terminal,
@@ -37,14 +37,14 @@ impl TableStyle {
     }
 
     /// Prints the new rows of a table. Without rows, it prints no heading either.
-    pub(crate) fn print(&self, table: &mut Table) -> Result<(), Failure> {
+    pub fn print(&self, table: &mut Table) -> Result<(), Failure> {
         if table.is_empty() {
             return Ok(());
         }
         kv_cmdline::write(table.draw(self.terminal).as_bytes())
     }
 
-    pub(crate) fn add_bytes(&self, table: &mut Table, bytes: &[u8]) {
+    pub fn add_bytes(&self, table: &mut Table, bytes: &[u8]) {
         if self.hex {
             table.text(&hex_escapes(bytes));
         } else {
@@ -52,7 +52,7 @@ impl TableStyle {
         }
     }
 
-    pub(crate) fn add_value(&self, table: &mut Table, value: &[u8]) {
+    pub fn add_value(&self, table: &mut Table, value: &[u8]) {
         if !self.decode {
             return self.add_bytes(table, value);
         }
@@ -64,7 +64,7 @@ impl TableStyle {
     }
 
     /// Prints the table of `get` and `keys`. A response to `keys_only` has neither values nor leases.
-    pub(crate) fn print_keys(&self, kvs: &[KeyValue], keys_only: bool) -> Result<(), Failure> {
+    pub fn print_keys(&self, kvs: &[KeyValue], keys_only: bool) -> Result<(), Failure> {
         let mut columns = vec![
             Name("KEY"),
             Number("VERSION"),
@@ -93,7 +93,7 @@ impl TableStyle {
     }
 }
 
-pub(crate) fn add_lease(table: &mut Table, id: i64) {
+pub fn add_lease(table: &mut Table, id: i64) {
     match id {
         0 => table.text(""),
         id => table.text(&go::lease_id(id)),

@@ -49,12 +49,12 @@ impl JsonStyle {
     }
 
     /// Converts a key or a value.
-    pub(crate) fn bytes(self, bytes: &[u8]) -> Value {
+    pub fn bytes(self, bytes: &[u8]) -> Value {
         (self.show)(bytes)
     }
 
     /// Converts the `etcdserverpb` message `name`.
-    pub(crate) fn message(self, name: &str, message: &impl Message) -> Value {
+    pub fn message(self, name: &str, message: &impl Message) -> Value {
         let mut value = json::to_value(name, message, self.show);
         // etcdctl applies `--hex` only to the responses of the `member` commands.
         if self.hex && name.starts_with("Member") {
@@ -83,7 +83,7 @@ fn ids_to_hex(json: &mut Value) {
 }
 
 /// Returns a list, or `null` if it is empty, like a nil slice in Go.
-pub(crate) fn list_or_null(items: Vec<Value>) -> Value {
+pub fn list_or_null(items: Vec<Value>) -> Value {
     (!items.is_empty()).then_some(items).into()
 }
 
@@ -201,7 +201,7 @@ impl Page {
     }
 
     /// Writes a key or value on its own line. With `--hex`, escapes every byte.
-    pub(crate) fn raw(&mut self, bytes: &[u8]) {
+    pub fn raw(&mut self, bytes: &[u8]) {
         if self.options.hex {
             self.line(hex_escapes(bytes));
         } else {
@@ -210,7 +210,7 @@ impl Page {
     }
 
     /// Writes bytes unchanged on their own line. Binary data is escaped only on a terminal.
-    pub(crate) fn verbatim(&mut self, bytes: &[u8]) {
+    pub fn verbatim(&mut self, bytes: &[u8]) {
         match self.options.terminal {
             Some(_) if kv_decode::text(bytes).is_none() => self.line(escape_binary(bytes)),
             _ => {
@@ -221,7 +221,7 @@ impl Page {
     }
 
     /// Writes a value, decoded if requested.
-    pub(crate) fn value(&mut self, bytes: &[u8]) {
+    pub fn value(&mut self, bytes: &[u8]) {
         let content = if self.options.decode {
             kv_decode::decode(bytes)
         } else {
@@ -235,7 +235,7 @@ impl Page {
         }
     }
 
-    pub(crate) fn key_value(&mut self, kv: &KeyValue) {
+    pub fn key_value(&mut self, kv: &KeyValue) {
         match (self.options.terminal, kv_decode::text(&kv.key)) {
             (Some(terminal), Some(key)) if !self.options.hex => {
                 self.line(Terminal::paint(Some(terminal), Colour::Bold, key));
@@ -250,12 +250,12 @@ impl Page {
         self.line(format_args!("\"{name}\" : {value}"));
     }
 
-    pub(crate) fn quoted(&mut self, name: &str, value: impl AsRef<[u8]>) {
+    pub fn quoted(&mut self, name: &str, value: impl AsRef<[u8]>) {
         self.field(name, go::quote(value.as_ref()));
     }
 
     /// Writes an ID in decimal, or in hexadecimal with `--hex`.
-    pub(crate) fn id(&mut self, name: &str, id: u64) {
+    pub fn id(&mut self, name: &str, id: u64) {
         if self.options.hex {
             self.field(name, format_args!("{id:016x}"));
         } else {
@@ -264,7 +264,7 @@ impl Page {
     }
 
     /// Like [`Page::id`], but for a lease ID, which is signed.
-    pub(crate) fn lease(&mut self, name: &str, id: i64) {
+    pub fn lease(&mut self, name: &str, id: i64) {
         if self.options.hex {
             self.field(name, go::lease_id(id));
         } else {
@@ -272,7 +272,7 @@ impl Page {
         }
     }
 
-    pub(crate) fn header(&mut self, header: &Option<ResponseHeader>) {
+    pub fn header(&mut self, header: &Option<ResponseHeader>) {
         let header = header.unwrap_or_default();
         self.id("ClusterID", header.cluster_id);
         self.id("MemberID", header.member_id);
@@ -283,7 +283,7 @@ impl Page {
     }
 
     /// Writes the fields of a key-value pair, with `prefix` before each name.
-    pub(crate) fn pair(&mut self, prefix: &str, kv: &KeyValue) {
+    pub fn pair(&mut self, prefix: &str, kv: &KeyValue) {
         self.quoted(&format!("{prefix}Key"), &kv.key);
         self.field(&format!("{prefix}CreateRevision"), kv.create_revision);
         self.field(&format!("{prefix}ModRevision"), kv.mod_revision);

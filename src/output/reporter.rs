@@ -54,7 +54,7 @@ impl Reporter {
         kv_cmdline::write(format!("{text}\n").as_bytes())
     }
 
-    pub(crate) fn ask_password(self, prompt: &str) -> Result<String, Failure> {
+    pub fn ask_password(self, prompt: &str) -> Result<String, Failure> {
         if self.is_json() {
             kv_cmdline::ask_password_on_stderr(prompt)
         } else {
