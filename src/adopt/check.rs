@@ -20,9 +20,9 @@ use kv_etcd_files::directory::{EtcdDirectory, Rules};
 use kv_etcd_files::dirs::Dirs;
 use kv_etcd_files::{DATABASE, ambiguity, database, dirs, import};
 use kv_net::{Dialer, tls};
+use kv_offline::saved::Saved;
 use kv_output::Reporter;
 use kv_text::{format_duration, human_size};
-use kv_utl::saved::Saved;
 use serde_json::json;
 
 /// How many times `kv adopt check` tries to read the files of a running etcd before it reports an error. etcd may

@@ -14,13 +14,13 @@ use kv_api::mvccpb::KeyValue;
 use kv_base::tables::{self, Batch, Table};
 use kv_client::history::Point;
 use kv_cmdline::{Failure, Voice, progress};
+use kv_offline::database::Database;
+use kv_offline::saved::write_snapshot;
+use kv_offline::scratch::Scratch;
 use kv_runtime::blocking::blocking;
 use kv_state::machine::replay::Replay;
 use kv_state::mvcc::record::Record;
 use kv_storage::tables::Tables;
-use kv_utl::database::Database;
-use kv_utl::saved::write_snapshot;
-use kv_utl::scratch::Scratch;
 use parking_lot::Mutex;
 
 use super::catalog::{self, BASE, Chain, Moment};

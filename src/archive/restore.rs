@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use kv_client::history::{self, Point};
 use kv_cmdline::Failure;
+use kv_offline::scratch::Scratch;
 use kv_output::Reporter;
 use kv_state::machine::founding::unused_revision;
 use kv_text::quote_for_shell;
-use kv_utl::scratch::Scratch;
 use serde_json::json;
 
 use super::catalog::{Catalog, Chain, History, Moment, start_of};

@@ -10,12 +10,12 @@ use kv_api::kvpb::{FollowChanges, LeaseRecord};
 use kv_api::mvccpb::KeyValue;
 use kv_base::tables::{Batch, Memory};
 use kv_client::history::Point;
+use kv_offline::database::Database;
+use kv_offline::scratch::Scratch;
 use kv_state::lease::LeaseId;
 use kv_state::machine::Machine;
 use kv_state::machine::replay::Replay;
 use kv_state::machine::snapshot::Status;
-use kv_utl::database::Database;
-use kv_utl::scratch::Scratch;
 
 use super::catalog::{Catalog, History};
 use super::feed::Draft;
@@ -98,7 +98,7 @@ impl Model {
                 .unwrap();
         }
         tables.commit(&batch);
-        kv_utl::saved::write_snapshot(replay.machine(), &tables, is_for_etcd, path).unwrap();
+        kv_offline::saved::write_snapshot(replay.machine(), &tables, is_for_etcd, path).unwrap();
     }
 }
 
@@ -368,10 +368,10 @@ async fn damage_fails_verify_and_restore() {
                     &name[..name.len().min(19)]
                 };
                 assert_has(
-                    &verify::verify(&fixture.archive, None, Default::default())
+                    verify::verify(&fixture.archive, None, Default::default())
                         .await
                         .unwrap_err()
-                        .to_string(),
+                        .text(),
                     &[named],
                 );
                 match fixture.restore(Request::default()).await {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use kv_cmdline::{Failure, Voice, progress};
+use kv_offline::database::Database;
 use kv_runtime::blocking::blocking;
-use kv_utl::database::Database;
 use prost::Message;
 
 use super::bucket::Bucket;

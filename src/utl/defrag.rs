@@ -5,12 +5,12 @@ use std::time::Instant;
 use clap::Args;
 use kv_base::Fault;
 use kv_cmdline::{Failure, progress};
+use kv_offline::database::MemberTables;
 use kv_text::{format_duration, human_size};
 use serde_json::json;
 use tracing::info;
 
 use super::Globals;
-use super::database::MemberTables;
 
 /// Release the unused disk space of a stopped member
 #[derive(Debug, Args)]

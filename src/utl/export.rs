@@ -7,13 +7,14 @@ use clap::Args;
 use kv_api::etcdserverpb::AlarmType;
 use kv_cmdline::{Failure, OWN, progress};
 use kv_etcd_files::{dirs, export};
+use kv_offline::database;
 use kv_raft::StoppedMember;
 use kv_state::machine::Machine;
 use kv_state::machine::command::DEFAULT_QUOTA_BYTES;
 use kv_text::{human_size, quote_for_shell};
 use serde_json::json;
 
-use super::{Globals, database};
+use super::Globals;
 
 /// Write a data directory on which etcd 3.5, 3.6 and 3.7 start
 ///

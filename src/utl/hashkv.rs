@@ -6,12 +6,13 @@ use std::path::Path;
 use clap::Args;
 use kv_cmdline::parse::Line;
 use kv_cmdline::{Failure, Format, Grid, parse, progress};
+use kv_offline::database;
+use kv_offline::database::Database;
 use kv_output::{JsonStyle, Page, Render};
 use kv_state::mvcc::HashKv;
 use serde_json::{Value, json};
 
-use super::database::Database;
-use super::{Globals, database};
+use super::Globals;
 
 /// Print a checksum of the keys and history in a database file
 #[derive(Debug, Args)]

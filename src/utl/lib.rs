@@ -1,14 +1,10 @@
 //! `kv utl`: the equivalent of etcdutl. It works on snapshot files and data directories, without a server.
 
-pub mod database;
 mod defrag;
-mod etcd;
 pub(crate) mod export;
 mod hashkv;
 mod migrate;
 mod salvage;
-pub mod saved;
-pub mod scratch;
 mod snapshot;
 
 use std::ffi::OsString;

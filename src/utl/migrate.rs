@@ -5,12 +5,12 @@
 
 use clap::Args;
 use kv_cmdline::{Failure, Voice, about};
+use kv_offline::database::MemberTables;
 use kv_state::cluster::Cluster;
 use serde_json::json;
 use tracing::info;
 
 use super::Globals;
-use super::database::MemberTables;
 
 /// The lowest version that etcd can migrate to.
 const LOWEST: Version = Version { major: 3, minor: 5 };

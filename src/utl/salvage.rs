@@ -18,6 +18,8 @@ use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
 use kv_base::tables::{Batch, Result, Table};
 use kv_cmdline::{Failure, OWN, progress};
+use kv_offline::scratch::{self, Scratch};
+use kv_offline::{database, saved};
 use kv_state::lease::LeaseId;
 use kv_state::machine::Machine;
 use kv_state::mvcc::record::{self, Encoder, Record};
@@ -28,8 +30,7 @@ use kv_storage::wal;
 use kv_text::{go, quote_for_shell};
 use serde_json::{Value, json};
 
-use super::scratch::{self, Scratch};
-use super::{Globals, database, saved};
+use super::Globals;
 
 /// Write a snapshot of all that is intact in a damaged data directory
 ///

@@ -7,6 +7,8 @@ use clap::{Args, Subcommand};
 use kv_base::Reason;
 use kv_cmdline::{Failure, Format, Grid, parse, progress};
 use kv_net::Url;
+use kv_offline::database;
+use kv_offline::database::Database;
 use kv_output::{JsonStyle, Page, Render};
 use kv_raft::{InitialCluster, InitialFlags};
 use kv_state::machine::snapshot::{ReadError, Status};
@@ -14,8 +16,7 @@ use kv_text::human_size;
 use serde_json::{Value, json};
 use tracing::info;
 
-use super::database::Database;
-use super::{Globals, database};
+use super::Globals;
 
 /// Verify snapshots, and restore members from them
 #[derive(Debug, Args)]

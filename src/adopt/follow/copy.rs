@@ -12,12 +12,12 @@ use kv_api::mvccpb::KeyValue;
 use kv_base::Reason;
 use kv_base::tables::{Batch, Memory, Table, Write};
 use kv_cmdline::{Failure, Voice, progress};
+use kv_offline::database::Database;
 use kv_runtime::blocking::blocking;
 use kv_runtime::task;
 use kv_state::auth::Auth;
 use kv_state::mvcc::Store;
 use kv_state::mvcc::record::Record;
-use kv_utl::database::Database;
 use tokio::sync::mpsc;
 
 use super::side::{Result, Side, Stop};

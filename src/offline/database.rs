@@ -30,7 +30,7 @@ const RETRY: Duration = Duration::from_millis(100);
 const WITHOUT_DIGEST: &str = "snapshot missing hash but --skip-hash-check=false";
 
 /// Fails with Go's `stat` error if `path` does not exist.
-pub(crate) fn stat(path: &Path) -> Result<(), Failure> {
+pub fn stat(path: &Path) -> Result<(), Failure> {
     check_not_moved(path)?;
     let failed = |error| Reason::os(&error).context(format!("stat {}", path.display()));
     Ok(fs::metadata(path).map(drop).map_err(failed)?)
@@ -126,7 +126,7 @@ impl Database {
 
     /// Like [`Database::status`], but for a file that etcd wrote, it reports the revision of the last stored change, as
     /// etcdutl does.
-    pub(crate) fn printed_status(&self, bar: &ProgressBar) -> Result<Status, Failure> {
+    pub fn printed_status(&self, bar: &ProgressBar) -> Result<Status, Failure> {
         let Database::Etcd(file) = self else {
             return self.status(bar);
         };
@@ -166,7 +166,7 @@ impl Database {
     }
 
     /// Returns the hash of the keys at `revision`. 0 means the latest revision.
-    pub(crate) fn hash(&self, revision: i64) -> Result<HashKv, Failure> {
+    pub fn hash(&self, revision: i64) -> Result<HashKv, Failure> {
         match self {
             Database::Saved(saved) => {
                 let (view, _) = saved.view().map_err(read_failure)?;
@@ -198,7 +198,7 @@ fn hash(store: &Store, view: &dyn View, revision: i64) -> Result<HashKv, Failure
 }
 
 /// Converts an error of the state machine. A command has no client that could receive a refusal.
-pub(crate) fn into_fault(error: Error) -> Fault {
+pub fn into_fault(error: Error) -> Fault {
     match error {
         Error::Fault(fault) => fault,
         refusal => Fault::Stopped(refusal.to_string()),
@@ -222,13 +222,13 @@ pub(crate) fn read_failure(error: ReadError) -> Failure {
 
 /// The tables of a stopped member. The directory lock prevents the member from starting.
 pub struct MemberTables {
-    pub(crate) tables: Tables,
+    pub tables: Tables,
     _lock: DirLock,
 }
 
 impl MemberTables {
     /// Opens the tables in `data_dir`.
-    pub(crate) fn of(data_dir: &str, timeout: Duration) -> Result<MemberTables, Failure> {
+    pub fn of(data_dir: &str, timeout: Duration) -> Result<MemberTables, Failure> {
         let (data_dir, _) = kv_etcd_files::dirs::own_dirs(Path::new(data_dir), None);
         let snap = data_dir.join("member/snap");
         stat(&snap.join("db"))?;
@@ -301,7 +301,7 @@ impl Replayed {
 }
 
 /// Retries `open` for up to `timeout` while a directory is in use; zero means no limit.
-pub(crate) fn retry_while_in_use<T>(
+pub fn retry_while_in_use<T>(
     timeout: Duration,
     open: impl Fn() -> Result<T, Fault>,
 ) -> Result<T, Failure> {

@@ -61,7 +61,7 @@ impl Scratch {
 }
 
 /// Returns the directory of `file`.
-pub(crate) fn parent(file: &Path) -> &Path {
+pub fn parent(file: &Path) -> &Path {
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
     dir.unwrap_or(Path::new("."))
 }
