@@ -3,7 +3,7 @@
 //! Each command has one file. The commands take the global flags of `kv ctl`, and get the same [`Context`].
 
 mod check;
-pub mod follow;
+mod follow;
 mod plan;
 
 use std::ffi::OsString;
@@ -11,7 +11,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use kv_cmdline::{Failure, Voice, driver, parse};
-use kv_ctl::{Context, Globals};
+use kv_online::{Context, Globals};
 
 /// Move from etcd to kv, and back
 #[derive(Debug, Parser)]

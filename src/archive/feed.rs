@@ -7,10 +7,10 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use kv_adopt::follow::side::Side;
 use kv_api::kvpb::{FollowRecord, Origin};
 use kv_api::mvccpb::KeyValue;
 use kv_client::{Config, Keys, Watcher, history};
+use kv_online::side::Side;
 use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;

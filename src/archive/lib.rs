@@ -38,10 +38,10 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use kv_adopt::follow::side::Stop;
 use kv_base::{Fault, Reason, os_text};
 use kv_cmdline::{Exit, Failure, Voice, driver, parse};
-use kv_ctl::{Context, Globals};
+use kv_online::side::Stop;
+use kv_online::{Context, Globals};
 use kv_runtime::signals::Signals;
 use kv_text::go;
 use rustix::fs::Mode;

@@ -13,12 +13,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use futures_util::FutureExt;
-use kv_adopt::follow::copy;
-use kv_adopt::follow::side::Side;
 use kv_client::Config;
 use kv_cmdline::Failure;
-use kv_ctl::Context;
 use kv_offline::scratch::Scratch;
+use kv_online::Context;
+use kv_online::side::Side;
 use kv_runtime::blocking::blocking;
 use kv_runtime::notify_init;
 use kv_runtime::signals::Signals;
@@ -402,7 +401,7 @@ impl Archiver {
     ) -> Result<(Writer, u64)> {
         let scratch = Scratch::new()?;
         let snapshot = scratch.join("snapshot");
-        copy::save(side, &snapshot).await?;
+        side.save_snapshot(&snapshot).await?;
         let time_ms = now_ms();
 
         let base = blocking(move || Base::pack(plan, &snapshot, time_ms)).await?;

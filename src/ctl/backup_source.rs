@@ -10,8 +10,7 @@ use futures_util::future::join_all;
 use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
 use kv_client::{Client, Config};
 use kv_cmdline::{Exit, Failure, progress};
-
-use crate::context::Context;
+use kv_online::Context;
 
 /// An endpoint that responds.
 struct Candidate {

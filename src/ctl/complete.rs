@@ -9,9 +9,8 @@ use kv_client::{Client, Config};
 use kv_cmdline::complete::keys::{MAX_CANDIDATES, keys};
 use kv_cmdline::complete::{Candidate, Cursor};
 use kv_cmdline::{Voice, driver};
+use kv_online::Globals;
 use kv_text::go;
-
-use crate::flags::Globals;
 
 /// How long a TAB press waits for the cluster. The candidates received until then are shown.
 const TIMEOUT: Duration = Duration::from_millis(80);

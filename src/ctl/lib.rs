@@ -10,9 +10,7 @@ mod backup_source;
 mod child;
 mod commands;
 pub mod complete;
-mod context;
 mod done;
-mod flags;
 mod input;
 mod long_call;
 mod reply;
@@ -23,10 +21,9 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-pub use context::{Context, Settings};
-pub use flags::Globals;
 use kv_cmdline::help::Group;
 use kv_cmdline::{Exit, Failure, Voice, about, definition, driver, examples, parse};
+use kv_online::{Context, Globals};
 
 /// The command line.
 #[derive(Debug, Parser)]

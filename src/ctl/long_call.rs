@@ -9,8 +9,7 @@ use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
 use kv_client::Client;
 use kv_cmdline::{Failure, progress};
 pub(crate) use kv_doctor::size;
-
-use crate::context::Context;
+use kv_online::Context;
 
 /// Returns the client for a defragment, hash or compact call. If progress is shown, also returns the member's status.
 ///

@@ -2,9 +2,8 @@
 
 use kv_api::etcdserverpb::{HashKvRequest, RangeRequest};
 use kv_client::Keys;
+use kv_online::side::{Result, Side, Stop};
 use prost::Message;
-
-use super::side::{Result, Side, Stop};
 
 /// The target size of one page of compared keys. etcd counts all later keys for each page, so small pages are slow.
 const PAGE_BYTES: usize = 8 << 20;

@@ -1,26 +1,22 @@
 //! Reads a snapshot of the source. Only a snapshot has the password hashes, and the history in the order of revisions.
 
 use std::fs;
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
 use kv_api::kvpb::{FollowRecord, FollowUsers};
 use kv_api::mvccpb::KeyValue;
-use kv_base::Reason;
 use kv_base::tables::{Batch, Memory, Table, Write};
-use kv_cmdline::{Failure, Voice, progress};
+use kv_cmdline::Failure;
 use kv_offline::database::Database;
+use kv_online::side::{Result, Side, Stop};
 use kv_runtime::blocking::blocking;
 use kv_runtime::task;
 use kv_state::auth::Auth;
 use kv_state::mvcc::Store;
 use kv_state::mvcc::record::Record;
 use tokio::sync::mpsc;
-
-use super::side::{Result, Side, Stop};
 
 /// How many batches the reading thread may be ahead. Two keep it busy while a batch is sent; more only use memory.
 const QUEUED_BATCHES: usize = 2;
@@ -55,7 +51,7 @@ impl Snapshot {
             held: Vec::new(),
             is_complete: false,
         };
-        save(source, &path).await?;
+        source.save_snapshot(&path).await?;
 
         let reader = blocking(move || {
             let read = || {
@@ -128,31 +124,6 @@ impl Drop for Snapshot {
     fn drop(&mut self) {
         fs::remove_file(&self.path).ok();
     }
-}
-
-/// Saves a snapshot of `source` as a temporary file that only its owner can read.
-pub async fn save(source: &Side, path: &Path) -> Result<()> {
-    let unwritable = |error| {
-        let context = format!("cannot save the snapshot as {}", path.display());
-        let advice = "; set TMPDIR to a directory with space for the database";
-        let reason = Reason::os(&error).context(context);
-        Stop::fatal(reason.map(|text| text + advice))
-    };
-
-    fs::remove_file(path).ok();
-    let mut options = fs::File::options();
-    let file = options.write(true).create_new(true).mode(0o600).open(path);
-    let mut file = file.map_err(unwritable)?;
-
-    let maintenance = source.client.with_timeout(None).maintenance();
-    let mut stream = source.check(maintenance.snapshot(Some("kv")).await)?;
-    let bar = progress::bytes(Voice::Own, "downloading", 0);
-    while let Some(part) = source.check(stream.next().await)? {
-        file.write_all(&part.blob).map_err(unwritable)?;
-        bar.inc(part.blob.len() as u64);
-        bar.set_length(bar.position() + part.remaining_bytes);
-    }
-    Ok(())
 }
 
 fn records(batch: &Batch) -> Result<Vec<FollowRecord>> {

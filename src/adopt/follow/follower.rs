@@ -19,13 +19,13 @@ use kv_api::kvpb::{
 use kv_api::mvccpb::KeyValue;
 use kv_client::{Cause, Keys, Watcher};
 use kv_cmdline::{Failure, Voice, progress};
+use kv_online::side::{Result, Side, Stop};
 use kv_output::Reporter;
 use kv_state::machine::follow::PROVISIONAL_TTL;
 use prost::Message;
 use tokio::time::Instant;
 
 use super::copy::Snapshot;
-use super::side::{Result, Side, Stop};
 use super::{Trigger, compare, replay, say};
 
 /// Target size in bytes of one request that sends changes to the destination cluster. A revision is never split, so a

@@ -5,10 +5,9 @@
 //! error is the same as a start after a crash. `docs/internals/tools.md` has the design.
 
 mod compare;
-pub mod copy;
+mod copy;
 mod follower;
 mod replay;
-pub mod side;
 
 use std::cell::Cell;
 use std::os::fd::OwnedFd;
@@ -21,8 +20,9 @@ use kv_api::kvpb::follow_request::Step;
 use kv_base::os_text;
 use kv_client::Config;
 use kv_cmdline::{Exit, Failure};
-use kv_ctl::Context;
 use kv_net::{Dialer, tls};
+use kv_online::Context;
+use kv_online::side::{Result, Side, Stop};
 use kv_output::Reporter;
 use kv_runtime::os;
 use kv_runtime::signals::{Signals, is_under_nohup};
@@ -33,7 +33,6 @@ use tokio::time::Instant;
 
 use self::follower::Follower;
 use self::replay::Renewer;
-use self::side::{Result, Side, Stop};
 
 /// The pause before the migration is tried again after an error.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);

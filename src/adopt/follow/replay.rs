@@ -18,12 +18,11 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::mvccpb::KeyValue;
 use kv_client::{Config, Keys, concurrency};
+use kv_online::side::{Result, Side, Stop};
 use kv_runtime::task;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-
-use super::side::{Result, Side, Stop};
 
 /// Maximum number of operations on each level of a nested transaction. etcd's default limit of 128 applies to the sum
 /// over the levels.

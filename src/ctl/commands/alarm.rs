@@ -5,11 +5,11 @@ use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
 use kv_cmdline::Column::{Name, State};
 use kv_cmdline::{Failure, Format, Table};
+use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use prost::Message;
 use serde_json::Value;
 
-use crate::context::Context;
 use crate::reply::Reply;
 
 /// Show and clear the alarms that block writes

@@ -7,9 +7,9 @@ use kv_api::etcdserverpb::{
     AuthUserGrantRoleRequest,
 };
 use kv_cmdline::Failure;
+use kv_online::Context;
 use serde_json::json;
 
-use crate::context::Context;
 use crate::done::Summary;
 
 /// Turn permission checks on or off

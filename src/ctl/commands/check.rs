@@ -12,12 +12,11 @@ use kv_api::etcdserverpb::{
 };
 use kv_client::{Client, Endpoint, prefix_end};
 use kv_cmdline::{Exit, Failure, Voice, progress};
+use kv_online::Context;
 use kv_runtime::task;
 use kv_text::go;
 use parking_lot::Mutex;
 use serde_json::json;
-
-use crate::context::Context;
 
 /// How long the performance check writes.
 const PERF_TIME: Duration = Duration::from_secs(60);

@@ -9,11 +9,11 @@ use kv_api::etcdserverpb::{CompactionRequest, StatusResponse};
 use kv_api::kvpb::RevisionAtRequest;
 use kv_client::Client;
 use kv_cmdline::{Failure, Voice, progress};
+use kv_online::Context;
 use kv_text::go;
 use serde_json::json;
 
 use crate::arguments::text;
-use crate::context::Context;
 use crate::long_call;
 
 /// How often the progress is updated at a terminal. Each update costs one status request.

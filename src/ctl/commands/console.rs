@@ -11,10 +11,9 @@ use clap::Args;
 use kv_client::Client;
 use kv_cmdline::Failure;
 use kv_net::{Bound, Url};
+use kv_online::Context;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
-
-use crate::context::Context;
 
 /// Serve a web page to browse keys, history and members
 ///

@@ -4,11 +4,11 @@ use clap::Args;
 use kv_api::etcdserverpb::DefragmentRequest;
 use kv_client::Client;
 use kv_cmdline::Failure;
+use kv_online::Context;
 use kv_text::format_duration;
 use serde_json::json;
 
 use crate::commands::endpoint::endpoints;
-use crate::context::Context;
 use crate::long_call;
 use crate::long_call::Series;
 

@@ -9,6 +9,7 @@ use clap::Args;
 use kv_api::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, RangeRequest};
 use kv_client::history::Keys;
 use kv_cmdline::{Failure, Format, OWN, progress};
+use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use kv_text::counted;
 use kv_text::go;
@@ -17,7 +18,6 @@ use serde_json::{Value, json};
 
 use crate::commands::get::{check_range_flags, key_range};
 use crate::commands::history::print_undo_hint;
-use crate::context::Context;
 use crate::input;
 use crate::reply::Reply;
 

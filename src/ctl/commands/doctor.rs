@@ -5,10 +5,9 @@ use kv_cmdline::Column::{Name, State, Text};
 use kv_cmdline::terminal::{Colour, Terminal};
 use kv_cmdline::{Failure, Format, Table, progress, terminal};
 use kv_doctor::{Cluster, Finding, Level};
+use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use serde_json::Value;
-
-use crate::context::Context;
 
 /// Find problems of the cluster, with evidence and a fix for each
 ///

@@ -6,8 +6,8 @@ use clap::{Args, Subcommand};
 use kv_api::etcdserverpb::DowngradeRequest;
 use kv_api::etcdserverpb::downgrade_request::DowngradeAction;
 use kv_cmdline::Failure;
+use kv_online::Context;
 
-use crate::context::Context;
 use crate::done::Summary;
 
 /// Prepare the cluster for an older version

@@ -7,9 +7,9 @@ use std::time::Duration;
 use clap::Args;
 use kv_client::{Observer, Session};
 use kv_cmdline::Failure;
+use kv_online::Context;
 
 use crate::commands::lock::StopSignals;
-use crate::context::Context;
 use crate::reply::Reply;
 
 /// Session TTL: a leader that crashes keeps its leadership for up to this long.

@@ -10,12 +10,12 @@ use kv_api::etcdserverpb::{
 };
 use kv_client::Client;
 use kv_cmdline::{Failure, Format, Grid, progress};
+use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render, list_or_null};
 use kv_runtime::task;
 use kv_text::{format_duration, go};
 use serde_json::{Value, json};
 
-use crate::context::Context;
 use crate::long_call::{Series, size};
 
 /// Timeout for reading kv's version from the metrics. After it, the table has only that of etcd's API.

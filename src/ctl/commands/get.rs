@@ -9,13 +9,13 @@ use kv_api::etcdserverpb::{RangeRequest, RangeResponse};
 use kv_client::history::{Keys, revision_at};
 use kv_cmdline::definition::EXPECTED;
 use kv_cmdline::{Failure, Format, OWN};
+use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use kv_text::go;
 use prost::Message;
 use serde_json::Value;
 
 use crate::commands::history::point;
-use crate::context::Context;
 use crate::reply::Reply;
 
 /// Read a key, a prefix or a range

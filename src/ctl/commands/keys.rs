@@ -7,10 +7,10 @@ use clap::Args;
 use kv_api::etcdserverpb::{RangeRequest, RangeResponse};
 use kv_client::history;
 use kv_cmdline::{Failure, Format};
+use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use serde_json::Value;
 
-use crate::context::Context;
 use crate::reply::Reply;
 
 /// Keys per range request. etcd counts all remaining keys for each page, so pages are large.

@@ -15,12 +15,12 @@ use kv_api::etcdserverpb::{
 use kv_client::Client;
 use kv_cmdline::Column::{Name, Number, Text};
 use kv_cmdline::{Exit, Failure, Format, Table, Voice};
+use kv_online::Context;
 use kv_output::{CONCURRENT_REQUESTS, JsonStyle, Page, Render, list_or_null};
 use kv_text::{format_duration, go};
 use prost::Message;
 use serde_json::{Map, Value, json};
 
-use crate::context::Context;
 use crate::done::Done;
 use crate::reply::Reply;
 

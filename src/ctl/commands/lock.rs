@@ -8,6 +8,7 @@ use clap::Args;
 use kv_api::etcdserverpb::RangeResponse;
 use kv_client::{Error, QueueEntry, Session};
 use kv_cmdline::{Exit, Failure, Voice, progress};
+use kv_online::Context;
 use kv_runtime::os;
 use kv_runtime::signals::Signals;
 use rustix::process;
@@ -15,7 +16,6 @@ use rustix::process::Pid;
 use tokio::process::Child;
 
 use crate::child::{exit_text, not_started};
-use crate::context::Context;
 use crate::reply::Reply;
 
 /// The time that a command has between SIGTERM and SIGKILL. It is short, because another client may hold the lock.

@@ -13,11 +13,10 @@ use kv_client::history::Keys;
 use kv_client::{Client, Kv};
 use kv_cmdline::{Exit, Failure, Voice, progress};
 use kv_net::{Dialer, tls};
+use kv_online::{Context, login};
 
 use crate::arguments::text;
 use crate::commands::keys::next_page;
-use crate::context::Context;
-use crate::flags::login;
 
 /// Number of keys per range request while the existing keys are copied.
 const PAGE: i64 = 1000;

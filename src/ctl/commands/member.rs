@@ -9,6 +9,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_cmdline::{Failure, Format, Grid, Voice};
 use kv_net::Url;
+use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use kv_text::go;
 use prost::Message;
@@ -16,7 +17,6 @@ use serde_json::Value;
 
 use crate::arguments::text;
 use crate::commands::get::is_serializable;
-use crate::context::Context;
 use crate::done::Summary;
 use crate::reply::Reply;
 

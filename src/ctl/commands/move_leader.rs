@@ -6,9 +6,9 @@ use clap::Args;
 use kv_api::etcdserverpb::{MoveLeaderRequest, StatusRequest};
 use kv_cmdline::{Failure, Voice};
 use kv_doctor::Cluster;
+use kv_online::Context;
 
 use crate::commands::member::member_id;
-use crate::context::Context;
 use crate::done::Summary;
 
 /// Make another voting member the leader

@@ -2,8 +2,7 @@
 
 use clap::Args;
 use kv_cmdline::{Failure, help};
-
-use crate::context::Context;
+use kv_online::Context;
 
 /// List the flags that every command accepts
 #[derive(Debug, Args)]

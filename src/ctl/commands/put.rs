@@ -9,13 +9,13 @@ use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{LeaseGrantRequest, PutRequest, PutResponse};
 use kv_cmdline::definition::EXPECTED;
 use kv_cmdline::{Failure, OWN, progress};
+use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use kv_text::{go, human_size, parse_duration};
 use prost::Message;
 use serde_json::Value;
 
 use crate::commands::lease::{lease_of_key, parse_id};
-use crate::context::Context;
 use crate::reply::Reply;
 
 /// Write a key, and replace its value if it exists

@@ -15,13 +15,13 @@ use kv_api::etcdserverpb::{
 };
 use kv_client::prefix_end;
 use kv_cmdline::{Column, Failure, Table};
+use kv_online::Context;
 use kv_output::{CONCURRENT_REQUESTS, JsonStyle, Page, Render};
 use kv_text::go;
 use prost::Message;
 use serde_json::Value;
 
 use crate::arguments::text;
-use crate::context::Context;
 use crate::done::Done;
 use crate::reply::Reply;
 

@@ -16,13 +16,13 @@ use kv_api::snapshot::{DIGEST_BYTES, has_digest};
 use kv_base::Reason;
 use kv_client::Responses;
 use kv_cmdline::{Exit, Failure, OWN, Voice, progress};
+use kv_online::Context;
 use kv_runtime::os;
 use kv_runtime::telemetry::{Level, tool};
 use kv_text::{format_duration, human_size};
 use serde_json::json;
 
 use crate::backup_source;
-use crate::context::Context;
 
 /// A download is written to the disk in pieces of this size.
 const WRITE_BACK_BYTES: u64 = 4 << 20;

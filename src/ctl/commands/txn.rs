@@ -14,6 +14,7 @@ use kv_api::etcdserverpb::response_op::Response;
 use kv_api::etcdserverpb::{Compare, RequestOp, ResponseOp, TxnRequest, TxnResponse};
 use kv_client::history::Keys;
 use kv_cmdline::{Failure, Voice, help, parse};
+use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use kv_text::go;
 use prost::Message;
@@ -23,7 +24,6 @@ use crate::commands::del::Del;
 use crate::commands::get::Get;
 use crate::commands::history::print_undo_hint;
 use crate::commands::put::Put;
-use crate::context::Context;
 use crate::reply::Reply;
 use crate::{arguments, input};
 

@@ -8,11 +8,11 @@ use kv_api::authpb::UserAddOptions;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::*;
 use kv_cmdline::{Column, Failure, Table};
+use kv_online::Context;
 use kv_output::CONCURRENT_REQUESTS;
 
 use crate::arguments::text;
 use crate::commands::role::{Granted, roles_table};
-use crate::context::Context;
 use crate::done::{Done, Summary};
 
 const COLUMNS: [Column; 2] = [Column::Name("USER"), Column::Text("ROLES")];

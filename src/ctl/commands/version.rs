@@ -2,9 +2,8 @@
 
 use clap::Args;
 use kv_cmdline::{Failure, Voice};
+use kv_online::Context;
 use kv_output::print_version;
-
-use crate::context::Context;
 
 /// Print the release and the API that this client is compatible with
 #[derive(Debug, Args)]

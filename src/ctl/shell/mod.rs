@@ -15,11 +15,11 @@ use clap::Args;
 use complete::Completer;
 use kv_cmdline::parse::Line;
 use kv_cmdline::{Failure, parse};
+use kv_online::Context;
 use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
 use rustyline::{CompletionType, Editor};
 
-use crate::context::Context;
 use crate::input;
 
 const PROMPT: &str = "kv> ";

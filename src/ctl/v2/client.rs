@@ -12,12 +12,12 @@ use kv_client::Cause;
 use kv_client::discover;
 use kv_cmdline::{Exit, Failure};
 use kv_net::{Address, Dialer, Scheme, Target, tls};
+use kv_online::variable_name;
 use kv_text::go;
 use serde::{Deserialize, Serialize};
 
 use super::line::Line;
 use super::{BAD_CONNECTION, SERVER_ERROR, fail};
-use crate::flags::variable_name;
 use crate::input;
 
 const DEFAULT: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";

@@ -15,13 +15,13 @@ use kv_client::Client;
 use kv_client::history::{Keys, bounds};
 use kv_cmdline::complete::keys::group;
 use kv_cmdline::{Failure, Format, Grid, Voice, progress, terminal};
+use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use kv_text::human_size;
 use serde_json::{Value, json};
 
 use self::history::Retention;
 use crate::commands::keys::next_page;
-use crate::context::Context;
 use crate::long_call::size;
 
 /// Number of keys that `du` reads per range request.

@@ -8,11 +8,11 @@ use kv_api::etcdserverpb::RangeRequest;
 use kv_client::history;
 use kv_client::history::Keys;
 use kv_cmdline::{Column, Failure};
+use kv_online::Context;
 use serde_json::json;
 
 use super::{Output, origin_json, print_record};
 use crate::commands::keys::next_page;
-use crate::context::Context;
 
 /// Keys per range request. etcd counts all remaining keys for each page, so pages are large.
 const PAGE: i64 = 5000;

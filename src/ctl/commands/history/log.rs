@@ -7,12 +7,12 @@ use clap::Args;
 use kv_client::history::{Action, Feed, Filter, KeyChange, Keys, Point, Revision};
 use kv_client::{Client, history};
 use kv_cmdline::{Column, Failure, Table};
+use kv_online::Context;
 use kv_output::JsonStyle;
 use kv_text::{go, human_size};
 use serde_json::{Value, json};
 
 use super::{Output, limit, origin_json, point, print_record};
-use crate::context::Context;
 
 /// Number of revisions that are fetched at a time before they are printed.
 const PAGE: usize = 1000;

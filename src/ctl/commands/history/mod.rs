@@ -16,14 +16,13 @@ use kv_client::{Client, history};
 use kv_cmdline::Column::{Name, Number};
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Column, Failure, Format, Table};
+use kv_online::Context;
 use kv_output::{JsonStyle, Render, TableStyle};
 use kv_text::go;
 pub(crate) use log::Log;
 use serde_json::{Value, json};
 pub(crate) use undo::{Undo, print_undo_hint};
 pub(crate) use versions::History;
-
-use crate::context::Context;
 
 /// At a terminal, keys and author names are cut off after this many bytes.
 const MAX_SHOWN_BYTES: usize = 200;

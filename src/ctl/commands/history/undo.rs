@@ -7,6 +7,7 @@ use kv_client::history::{Effect, Keys, Plan, Point, Step, Target};
 use kv_client::{Client, history};
 use kv_cmdline::definition::EXPECTED;
 use kv_cmdline::{Failure, progress, terminal};
+use kv_online::Context;
 use kv_output::JsonStyle;
 use kv_text::counted;
 use kv_text::quote_bytes_for_shell;
@@ -15,7 +16,6 @@ use serde_json::{Value, json};
 use super::difference::difference;
 use super::{Output, Record, point};
 use crate::commands::get::{check_range_flags, key_range};
-use crate::context::Context;
 use crate::input;
 
 /// Memory limit for the keys and old values of an undo. It is half of a cluster's default storage quota.

@@ -10,13 +10,13 @@ use kv_client::history::{Action, Version};
 use kv_cmdline::Column::{Name, Number, Text};
 use kv_cmdline::terminal::{Colour, Terminal};
 use kv_cmdline::{Failure, Table};
+use kv_online::Context;
 use kv_output::{JsonStyle, TableStyle, add_lease};
 use kv_text::{go, human_size};
 use serde_json::{Value, json};
 
 use super::difference::difference;
 use super::{Output, limit, origin_json, print_record};
-use crate::context::Context;
 
 /// Number of versions that are fetched at a time before they are printed.
 const PAGE: usize = 100;

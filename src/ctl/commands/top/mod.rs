@@ -15,11 +15,11 @@ use kv_client::Config;
 use kv_cmdline::terminal::{Colour, Terminal};
 use kv_cmdline::{Failure, Format, terminal};
 use kv_doctor::{Cluster, logged_in};
+use kv_online::Context;
 
 use self::changes::Changes;
 use self::grids::{clients, members};
 use self::sheet::Sheet;
-use crate::context::Context;
 
 /// Delay between polls while no member answers.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

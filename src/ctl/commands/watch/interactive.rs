@@ -7,12 +7,12 @@ use std::os::unix::ffi::OsStringExt;
 use clap::{CommandFactory, Parser};
 use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_cmdline::{Failure, parse};
+use kv_online::Context;
 use kv_runtime::{task, threads};
 use tokio::sync::mpsc;
 
 use super::printer::Printer;
 use super::{Variables, Watch};
-use crate::context::Context;
 use crate::input;
 
 /// Lines are executed one at a time, so reading further ahead would only use memory.

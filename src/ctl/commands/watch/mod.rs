@@ -9,10 +9,10 @@ use clap::Args;
 use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_client::prefix_end;
 use kv_cmdline::{Exit, Failure, parse};
+use kv_online::Context;
 use kv_text::go;
 
 use self::printer::Printer;
-use crate::context::Context;
 
 /// Print changes of keys as they happen
 ///

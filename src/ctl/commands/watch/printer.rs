@@ -8,13 +8,13 @@ use kv_api::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kv_api::mvccpb::Event;
 use kv_cmdline::Column::{Name, Number, Text};
 use kv_cmdline::{Exit, Failure, Format, Table};
+use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render, RenderOptions, Reporter, TableStyle, render};
 use kv_text::go;
 use prost::Message;
 use serde_json::{Value, json};
 
 use crate::child::{exit_text, not_started};
-use crate::context::Context;
 
 /// The initial widths of the table's columns, because later events are not known yet. They fit 80 columns.
 const RESERVED_WIDTHS: [(&str, usize); 3] = [("EVENT", "DELETE".len()), ("KEY", 24), ("VALUE", 16)];

@@ -135,13 +135,13 @@ pub struct Globals {
 }
 
 /// The flags from the command line, by long name, with values normalised for clap.
-pub(crate) type GivenFlags = BTreeMap<String, Vec<OsString>>;
+pub type GivenFlags = BTreeMap<String, Vec<OsString>>;
 
 impl Globals {
     /// Merges the command line flags with the environment variables. Called once, before a client is created.
     ///
     /// For the `endpoint` commands, `--cluster` also has a variable.
-    pub(crate) fn read(
+    pub fn read(
         typed: &GivenFlags,
         env: &BTreeMap<String, String>,
         endpoint_group: bool,
@@ -173,7 +173,7 @@ impl Globals {
     }
 
     /// Builds the client configuration.
-    pub(crate) fn config(&self, typed: &GivenFlags) -> Result<kv_client::Config, Failure> {
+    pub fn config(&self, typed: &GivenFlags) -> Result<kv_client::Config, Failure> {
         let (dialer, tls) = self.tls(typed)?;
         let bytes = |limit: i64| usize::try_from(limit).ok().filter(|limit| *limit > 0);
         let (user, password) = login(&self.user, &self.password);
@@ -204,7 +204,7 @@ impl Globals {
     }
 
     /// Returns true if a user name was given without a password, so that a prompt is needed.
-    pub(crate) fn needs_password(&self) -> bool {
+    pub fn needs_password(&self) -> bool {
         !self.user.is_empty()
             && self.password.is_empty()
             && self.auth_jwt_token.is_empty()
@@ -241,7 +241,7 @@ impl Globals {
 }
 
 /// Returns the user name and the password from the values of their flags. The first may also hold both.
-pub(crate) fn login(user: &str, password: &str) -> (Option<String>, Option<String>) {
+pub fn login(user: &str, password: &str) -> (Option<String>, Option<String>) {
     let some = |text: &str| Some(text.to_string()).filter(|text| !text.is_empty());
     let both = user.split_once(':').filter(|_| password.is_empty());
     let (user, password) = both.unwrap_or((user, password));
@@ -249,7 +249,7 @@ pub(crate) fn login(user: &str, password: &str) -> (Option<String>, Option<Strin
 }
 
 /// Returns the name of a flag's environment variable.
-pub(crate) fn variable_name(flag: &str) -> String {
+pub fn variable_name(flag: &str) -> String {
     format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
 }
 

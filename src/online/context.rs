@@ -37,7 +37,7 @@ const CONNECTION_FLAGS: &[&str] = &[
 
 /// The context of one run of one command.
 pub struct Context {
-    pub(crate) voice: Voice,
+    pub voice: Voice,
     typed: GivenFlags,
     /// True for the `endpoint` commands, which also accept `ETCDCTL_CLUSTER`.
     endpoint_group: bool,
@@ -45,7 +45,7 @@ pub struct Context {
     logger: &'static str,
     env: BTreeMap<String, String>,
     /// Number of positional arguments before `--`.
-    pub(crate) dash: Option<usize>,
+    pub dash: Option<usize>,
     settings: Option<Settings>,
 }
 
@@ -81,7 +81,7 @@ impl Context {
     }
 
     /// Returns the value of an environment variable, or an empty string if it is not set.
-    pub(crate) fn variable(&self, name: &str) -> &str {
+    pub fn variable(&self, name: &str) -> &str {
         self.env.get(name).map_or("", String::as_str)
     }
 
@@ -94,7 +94,7 @@ impl Context {
     }
 
     /// Returns the settings if they have already been read.
-    pub(crate) fn known_settings(&self) -> Option<&Settings> {
+    pub fn known_settings(&self) -> Option<&Settings> {
         self.settings.as_ref()
     }
 
@@ -144,7 +144,7 @@ impl Context {
     }
 
     /// Returns the configuration for commands that contact each endpoint. In these, etcdctl ignores `--discovery-srv`.
-    pub(crate) async fn endpoints_config(&mut self) -> Result<Config, Failure> {
+    pub async fn endpoints_config(&mut self) -> Result<Config, Failure> {
         match self.voice {
             Voice::Etcd => Ok(self.settings()?.config.clone()),
             Voice::Own => self.client_config().await,
@@ -152,7 +152,7 @@ impl Context {
     }
 
     /// Returns the client configuration. With `--discovery-srv`, the endpoints come from DNS.
-    pub(crate) async fn client_config(&mut self) -> Result<Config, Failure> {
+    pub async fn client_config(&mut self) -> Result<Config, Failure> {
         let settings = self.settings()?.clone();
         let globals = settings.globals;
         let mut config = settings.config;
@@ -189,7 +189,7 @@ impl Context {
     }
 
     /// Returns a client whose calls have no timeout.
-    pub(crate) async fn client_without_timeout(&mut self) -> Result<Client, Failure> {
+    pub async fn client_without_timeout(&mut self) -> Result<Client, Failure> {
         let client = self.client().await?;
         if let Some(limit) = self.settings()?.config.refused_limit {
             client.wait_for_server(limit).await?;
@@ -198,7 +198,7 @@ impl Context {
     }
 
     /// Makes all clients that are created from now on connect only to the given endpoint.
-    pub(crate) fn use_endpoint(&mut self, endpoint: &str) -> Result<(), Failure> {
+    pub fn use_endpoint(&mut self, endpoint: &str) -> Result<(), Failure> {
         let mut settings = self.settings()?.clone();
         settings.config = self.config_of(endpoint)?;
         self.settings = Some(settings);
@@ -207,7 +207,7 @@ impl Context {
 
     /// If all configured endpoints are on this machine, allows sending the credentials to `urls`, so that `--cluster`
     /// works as in etcdctl.
-    pub(crate) fn trust_if_local(&mut self, urls: &[String]) {
+    pub fn trust_if_local(&mut self, urls: &[String]) {
         let config = self.settings.as_mut().map(|settings| &mut settings.config);
         if let Some(config) = config.filter(|config| config.is_local()) {
             config.trusted_urls = urls.to_vec();
@@ -216,7 +216,7 @@ impl Context {
 
     /// Returns the configuration for a single endpoint. As `kv`, an untrusted endpoint gets no credentials. As
     /// `etcdctl`, every endpoint gets them.
-    pub(crate) fn config_of(&mut self, endpoint: &str) -> Result<Config, Failure> {
+    pub fn config_of(&mut self, endpoint: &str) -> Result<Config, Failure> {
         let mut config = self.settings()?.config.clone();
         if self.voice == Voice::Etcd {
             config.endpoints = vec![endpoint.to_string()];
@@ -232,7 +232,7 @@ impl Context {
     }
 
     /// Returns a client for a single endpoint.
-    pub(crate) async fn client_of(&mut self, endpoint: &str) -> Result<Client, Failure> {
+    pub async fn client_of(&mut self, endpoint: &str) -> Result<Client, Failure> {
         connect(self.config_of(endpoint)?).await
     }
 
@@ -241,17 +241,17 @@ impl Context {
     }
 
     /// Returns true if the flag was given on the command line or through its variable.
-    pub(crate) fn is_set(&self, flag: &str) -> bool {
+    pub fn is_set(&self, flag: &str) -> bool {
         self.is_typed(flag) || !self.variable(&variable_name(flag)).is_empty()
     }
 
     /// Returns true if the flag was given on the command line.
-    pub(crate) fn is_typed(&self, flag: &str) -> bool {
+    pub fn is_typed(&self, flag: &str) -> bool {
         self.typed.contains_key(flag)
     }
 
     /// Returns the flags that select the cluster and the user, each after a space. Omits secrets.
-    pub(crate) fn connection_flags(&self) -> String {
+    pub fn connection_flags(&self) -> String {
         let mut text = String::new();
         for name in CONNECTION_FLAGS {
             // Turn an environment variable that selects the cluster into a flag. It may be set for this command only,
@@ -277,7 +277,7 @@ impl Context {
     }
 
     /// Returns the output options other than the format.
-    pub(crate) fn render_options(&mut self) -> Result<RenderOptions, Failure> {
+    pub fn render_options(&mut self) -> Result<RenderOptions, Failure> {
         let terminal = Terminal::output().filter(|_| self.voice == Voice::Own);
         let is_default_format = !self.is_set("write-out");
         let is_kv = self.voice == Voice::Own;
@@ -292,7 +292,7 @@ impl Context {
     }
 
     /// Returns `None` unless `kv` has been asked for a table.
-    pub(crate) fn table_style(&mut self) -> Result<Option<TableStyle>, Failure> {
+    pub fn table_style(&mut self) -> Result<Option<TableStyle>, Failure> {
         Ok(TableStyle::new(self.format()?, self.render_options()?))
     }
 
@@ -309,28 +309,28 @@ impl Context {
     }
 
     /// Prints a reply in the `--write-out` format.
-    pub(crate) fn print(&mut self, reply: &dyn Render) -> Result<(), Failure> {
+    pub fn print(&mut self, reply: &dyn Render) -> Result<(), Failure> {
         let bytes = render(reply, self.format()?, self.render_options()?)?;
         self.write(&bytes)
     }
 
-    pub(crate) fn line(&mut self, text: impl std::fmt::Display) -> Result<(), Failure> {
+    pub fn line(&mut self, text: impl std::fmt::Display) -> Result<(), Failure> {
         self.write(format!("{text}\n").as_bytes())
     }
 
-    pub(crate) fn write(&self, bytes: &[u8]) -> Result<(), Failure> {
+    pub fn write(&self, bytes: &[u8]) -> Result<(), Failure> {
         kv_cmdline::write(bytes)
     }
 
     /// Returns buffered standard input.
     #[expect(clippy::disallowed_methods, reason = "the context provides the input")]
-    pub(crate) fn input(&mut self) -> impl BufRead + use<> {
+    pub fn input(&mut self) -> impl BufRead + use<> {
         io::BufReader::new(io::stdin())
     }
 
     /// Returns true if the input is a terminal, so that a user can answer questions.
     #[expect(clippy::disallowed_methods, reason = "the context provides the input")]
-    pub(crate) fn is_interactive(&self) -> bool {
+    pub fn is_interactive(&self) -> bool {
         io::stdin().is_terminal()
     }
 }

@@ -1,8 +1,11 @@
-//! The connection to one of the two clusters of a migration, and the errors of a migration.
+//! The connection to one side of a copy: the source or the destination of a migration, or the source of an archive.
 
 use std::collections::BTreeSet;
-use std::fmt;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 use std::time::Duration;
+use std::{fmt, fs};
 
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
@@ -11,8 +14,9 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::fence::Fence;
 use kv_api::kvpb::LeaseRecord;
+use kv_base::Reason;
 use kv_client::{Client, Config, Endpoint, Keys};
-use kv_cmdline::Failure;
+use kv_cmdline::{Failure, Voice, progress};
 use tonic::Code;
 
 /// The timeout of calls that take longer the more data the cluster has.
@@ -24,12 +28,12 @@ const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(crate) type Result<T> = std::result::Result<T, Stop>;
+pub type Result<T> = std::result::Result<T, Stop>;
 
-/// Why an attempt of the migration has failed.
+/// Why an attempt to copy has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Stop {
-    /// The error is temporary, so the migration is tried again.
+    /// The error is temporary, so the command tries again.
     #[error("{0}")]
     Retry(Failure),
     #[error("{0}")]
@@ -37,11 +41,11 @@ pub enum Stop {
 }
 
 impl Stop {
-    pub(crate) fn retry(reason: impl Into<Failure>) -> Stop {
+    pub fn retry(reason: impl Into<Failure>) -> Stop {
         Stop::Retry(reason.into())
     }
 
-    pub(crate) fn fatal(reason: impl Into<Failure>) -> Stop {
+    pub fn fatal(reason: impl Into<Failure>) -> Stop {
         Stop::Fatal(reason.into())
     }
 }
@@ -98,7 +102,7 @@ impl Side {
     }
 
     /// Returns when the connection has failed, and a new one cannot be opened.
-    pub(crate) async fn lost(&self) -> Stop {
+    pub async fn lost(&self) -> Stop {
         loop {
             if let Some(problem) = self.client.problem() {
                 return Stop::retry(Failure::caused(problem.known, problem.cause).context(self));
@@ -113,13 +117,13 @@ impl Side {
     }
 
     /// Returns a client with a long timeout, for calls that take longer the more data the cluster has.
-    pub(crate) fn slow(&self) -> Client {
+    pub fn slow(&self) -> Client {
         self.client.with_timeout(Some(LONG_TIMEOUT))
     }
 
     /// Returns true if both connections lead to the same cluster. Equal cluster IDs do not prove that: the ID is
     /// derived from flags, and an export keeps it.
-    pub(crate) async fn is_same_cluster(&self, other: &Side) -> Result<bool> {
+    pub async fn is_same_cluster(&self, other: &Side) -> Result<bool> {
         let members = async |side: &Side| {
             let listed = side.client.cluster().list(Default::default()).await;
             Ok::<_, Stop>(side.check(listed)?.members)
@@ -178,7 +182,7 @@ impl Side {
         }
     }
 
-    pub(crate) async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
+    pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
         self.check(self.slow().kv().range(request).await)
     }
 
@@ -195,7 +199,7 @@ impl Side {
         }
     }
 
-    pub(crate) async fn leases(&self) -> Result<BTreeSet<i64>> {
+    pub async fn leases(&self) -> Result<BTreeSet<i64>> {
         let listed = self.check(self.client.lease().list().await)?;
         Ok(listed.leases.iter().map(|lease| lease.id).collect())
     }
@@ -211,9 +215,34 @@ impl Side {
         }))
     }
 
+    /// Saves a snapshot as a temporary file that only its owner can read.
+    pub async fn save_snapshot(&self, path: &Path) -> Result<()> {
+        let unwritable = |error| {
+            let context = format!("cannot save the snapshot as {}", path.display());
+            let advice = "; set TMPDIR to a directory with space for the database";
+            let reason = Reason::os(&error).context(context);
+            Stop::fatal(reason.map(|text| text + advice))
+        };
+
+        fs::remove_file(path).ok();
+        let mut options = fs::File::options();
+        let file = options.write(true).create_new(true).mode(0o600).open(path);
+        let mut file = file.map_err(unwritable)?;
+
+        let maintenance = self.client.with_timeout(None).maintenance();
+        let mut stream = self.check(maintenance.snapshot(Some("kv")).await)?;
+        let bar = progress::bytes(Voice::Own, "downloading", 0);
+        while let Some(part) = self.check(stream.next().await)? {
+            file.write_all(&part.blob).map_err(unwritable)?;
+            bar.inc(part.blob.len() as u64);
+            bar.set_length(bar.position() + part.remaining_bytes);
+        }
+        Ok(())
+    }
+
     /// Returns the cluster's fences: the CORRUPT alarms with which a migration blocks writes. Fails if it has a real
     /// CORRUPT alarm.
-    pub(crate) async fn fences(&self) -> Result<Vec<Fence>> {
+    pub async fn fences(&self) -> Result<Vec<Fence>> {
         let alarms = self.client.maintenance().alarm(Default::default()).await;
         let alarms = self.check(alarms)?.alarms;
         let corrupt = alarms
@@ -227,11 +256,11 @@ impl Side {
         })
     }
 
-    pub(crate) async fn raise(&self, fence: Fence) -> Result<()> {
+    pub async fn raise(&self, fence: Fence) -> Result<()> {
         self.alarm(fence.request(AlarmAction::Activate)).await
     }
 
-    pub(crate) async fn clear(&self, fence: Fence) -> Result<()> {
+    pub async fn clear(&self, fence: Fence) -> Result<()> {
         self.alarm(fence.request(AlarmAction::Deactivate)).await
     }
 
