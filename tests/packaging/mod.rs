@@ -4,6 +4,7 @@ mod docker_context;
 mod features;
 mod generated_files;
 mod install;
+mod layers;
 mod manifest;
 #[cfg(target_env = "gnu")]
 mod static_binary;
