@@ -3,6 +3,7 @@
 use std::fmt::Write;
 
 use kv_cmdline::GoFlag;
+use kv_text::go;
 
 /// A flag definition. Values are stored under the first of its names.
 #[derive(Debug)]
@@ -229,7 +230,7 @@ impl Line {
     }
 
     pub(crate) fn is_on(&self, name: &str) -> bool {
-        self.get(name).is_some_and(|value| value != "false")
+        self.get(name).and_then(go::boolean).unwrap_or(false)
     }
 
     /// Returns all values of a list flag, which may be comma-separated or repeated.
@@ -279,6 +280,13 @@ pub(crate) fn parse(words: Vec<String>) -> Result<Action, ParseError> {
             let flag = flag.ok_or_else(|| ParseError::Flag(written.undefined()))?;
             let given = written.value(!flag.takes_value, &mut rest);
             let given = given.map_err(ParseError::Flag)?;
+            if !flag.takes_value && go::boolean(given).is_none() {
+                let name = written.name;
+                return Err(ParseError::Flag(format!(
+                    "invalid boolean value {given:?} for -{name}: parse error"
+                )));
+            }
+
             line.flags.push((flag.names[0], given.into()));
             continue;
         }
@@ -413,6 +421,24 @@ mod tests {
                 "{text}"
             );
         }
+    }
+
+    #[test]
+    fn switches_accept_only_the_booleans_of_go() {
+        for (values, is_on) in [
+            ("1 t T true True TRUE", true),
+            ("0 f F false False FALSE", false),
+        ] {
+            for value in values.split(' ') {
+                let Ok(Action::Run(line)) = run(&format!("rm --recursive={value} /a")) else {
+                    panic!("{value}");
+                };
+                assert_eq!(line.is_on("recursive"), is_on, "{value}");
+            }
+        }
+
+        let refusal = r#"invalid boolean value "no" for -r: parse error"#;
+        assert_eq!(run("rm -r=no /a"), Err(ParseError::Flag(refusal.into())));
     }
 
     #[test]
