@@ -33,6 +33,7 @@ pub(crate) async fn find(config: &Config, is_member: bool) -> Result<String, Str
             }
         };
 
+        // Like etcd, count from 0 for each scheme. URLs with the same name form one member, so the names affect the IDs.
         let mut others = 0;
         for record in records {
             let host = record.target.trim_end_matches('.');
