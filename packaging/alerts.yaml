@@ -19,6 +19,23 @@ groups:
           summary: "Only {{ $value }} members of {{ $labels.job }} are up: the cluster has lost its majority, or will lose it with the next failure"
           description: "Start the other members, or replace them: docs/guides/members.md"
 
+      - alert: WritesFail
+        expr: rate(etcd_server_proposals_failed_total[2m]) > 0
+        for: 3m  # longer than the window, so that one election does not raise it
+        labels: {severity: critical}
+        annotations:
+          summary: "Writes at {{ $labels.instance }} keep failing or timing out"
+          description: "Run kv doctor to find the cause and a fix: docs/guides/outage.md"
+
+      # The second condition excludes peers that are down or were removed.
+      - alert: BrokenLink
+        expr: etcd_network_active_peers == 0 and on (job, Remote) label_replace(etcd_server_id, "Remote", "$1", "server_id", "(.+)")
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach member {{ $labels.Remote }}, although both run"
+          description: "Run kv doctor to see which member reaches which: docs/guides/outage.md"
+
       - alert: SpaceRunsOut
         expr: etcd_mvcc_db_total_size_in_use_in_bytes / etcd_server_quota_backend_bytes > 0.8
         for: 10m
