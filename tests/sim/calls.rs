@@ -13,7 +13,14 @@ use tonic::Status;
 use super::client::Client;
 use super::linearizability::Outcome;
 use super::model::{Body, Compare, Keys, Kv, Refusal, Request, Response, Txn};
+use super::network::SMALL_PACKET_BYTES;
 use super::run::VIOLATIONS;
+
+/// A value that is a multiple of this number is large: it is sent with leading zeros.
+pub const LARGE_VALUE_STEP: u64 = 64;
+
+/// The network splits each write in two. With a value of this size, one of the pieces is a large packet.
+const LARGE_VALUE_BYTES: usize = 2 * SMALL_PACKET_BYTES + 1;
 
 /// Makes one call. With `serializable`, a read may return the member's stale local data.
 pub async fn call(client: &Client, request: &Request, ttl: i64, serializable: bool) -> Outcome {
@@ -141,9 +148,11 @@ fn range(keys: &Keys, revision: i64) -> RangeRequest {
 }
 
 fn put(key: char, value: u64, lease: i64) -> PutRequest {
+    let is_large = value.is_multiple_of(LARGE_VALUE_STEP);
+    let width = if is_large { LARGE_VALUE_BYTES } else { 0 };
     PutRequest {
         key: key.to_string().into(),
-        value: value.to_string().into(),
+        value: format!("{value:0width$}").into(),
         lease,
         prev_kv: true,
         ..PutRequest::default()

@@ -91,6 +91,7 @@ fn end_leases(
         Request::Revoke(lease) => Some(*lease),
         _ => None,
     });
+    let grace = LEASE_GRACE + records.outage;
     let mut ends = Vec::new();
     for (id, life) in &mut records.leases {
         for renewal in &mut life.renewals {
@@ -100,7 +101,7 @@ fn end_leases(
         let gone = [life.gone, end.map(|(_, at)| *at)].into_iter().flatten();
         life.gone = gone.min();
         if end.is_some() || life.gone.is_some() {
-            let checked = lease_checker::check(life, now, LEASE_GRACE.as_nanos() as u64);
+            let checked = lease_checker::check(life, now, grace.as_nanos() as u64);
             note(&format!("lease {id}"), checked);
         }
         let deadline = |renewal: &Renewal| renewal.call + renewal.ttl;

@@ -30,6 +30,10 @@ pub struct Records {
     pub hosts: Vec<Host>,
     /// The highest host number assigned to a member so far.
     pub last_host: Host,
+    /// The highest number assigned to a client so far.
+    pub last_client: u64,
+    /// For how long the run has waited for progress while faults stayed. Leases need not expire in that time.
+    pub outage: Duration,
     /// The revision of the last acknowledged compaction.
     pub compacted: i64,
     pub operations: Vec<Operation>,

@@ -2,7 +2,7 @@
 //!
 //! The members are the real server, from the gRPC layer to the log, and their clients use gRPC. Disks, clocks and the
 //! network are simulated. Disks lose unsynced data (`storage::disk::sim`). The network partitions, delays, resets and
-//! corrupts connections.
+//! corrupts connections, or breaks only some of them. A majority that can talk must make progress while faults stay.
 //!
 //! `run` starts one process per seed. In it, `world` runs a `host` for each `member`, starts the clients (`workload`
 //! and `membership`), and injects faults. Clients and members record what they see in `history`.

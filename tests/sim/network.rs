@@ -2,7 +2,8 @@
 //!
 //! A connection is two ordered byte streams. Data arrives after a delay, possibly in pieces. While a direction is
 //! partitioned, nothing arrives; once it heals, everything does, as if retransmitted. Connections are reset at random
-//! or when a host fails, and bits may be flipped. The world sets the time through [`Network::advance`].
+//! or when a host fails, and bits may be flipped. A single connection can hang, and a link can have a [`LinkFault`].
+//! The world sets the time through [`Network::advance`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -32,6 +33,27 @@ pub const ANY_MEMBER: u64 = 0;
 const WINDOW_BYTES: usize = 256 << 10;
 /// The retransmission delay for lost data.
 const RETRANSMIT_DELAY: Duration = Duration::from_millis(200);
+
+/// The largest piece of data that arrives despite [`LinkFault::LargePacketsVanish`]. Heartbeats and votes are smaller.
+pub const SMALL_PACKET_BYTES: usize = 1000;
+
+/// A fault in one direction between two hosts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LinkFault {
+    /// Nothing arrives.
+    Cut,
+    /// Old connections work, but new ones fail, as when a name does not resolve.
+    DialsFail,
+    /// Old connections work, but new ones are refused, as if the process had stopped.
+    DialsRefused,
+    /// Old connections work, but new ones get no response.
+    DialsHang,
+    /// A large piece of data does not arrive, and blocks the rest of its stream, as with a wrong MTU.
+    LargePacketsVanish,
+}
+
+/// The current faults, each with its sender and its receiver.
+type Faults = BTreeSet<(Host, Host, LinkFault)>;
 
 /// The delays and failure rates of the network.
 #[derive(Clone, Debug)]
@@ -93,8 +115,7 @@ pub struct Network {
 
 #[derive(Default)]
 struct Links {
-    /// Partitioned directions, as (sender, receiver).
-    cuts: BTreeSet<(Host, Host)>,
+    faults: Faults,
     listeners: BTreeMap<Host, mpsc::UnboundedSender<Arrival>>,
     /// Connection attempts in progress.
     handshakes: Vec<Handshake>,
@@ -138,11 +159,42 @@ impl Network {
 
     /// Blocks all traffic from `from` to `to`.
     pub fn cut(&self, from: Host, to: Host) {
-        self.links.lock().cuts.insert((from, to));
+        self.break_link(from, to, LinkFault::Cut);
+    }
+
+    pub fn break_link(&self, from: Host, to: Host, fault: LinkFault) {
+        self.links.lock().faults.insert((from, to, fault));
+    }
+
+    /// Lets about half of the peer connections of `host` hang, as when a firewall forgets them.
+    pub fn hang_connections(&self, host: Host) {
+        let mut rng = self.randomness.lock().rng.fork();
+        for connection in &self.links.lock().connections {
+            let mut connection = connection.lock();
+            if connection.checked && connection.hosts.contains(&host) && rng.bool() {
+                connection.hangs = true;
+            }
+        }
+    }
+
+    pub fn faults(&self) -> Faults {
+        self.links.lock().faults.clone()
     }
 
     pub fn heal(&self) {
-        self.links.lock().cuts.clear();
+        let mut links = self.links.lock();
+        links.faults.clear();
+        for connection in &links.connections {
+            connection.lock().hangs = false;
+        }
+    }
+
+    /// Heals the links between `hosts`. Connections that hang stay so, because the hosts can replace them.
+    pub fn heal_between(&self, hosts: &BTreeSet<Host>) {
+        let mut links = self.links.lock();
+        links
+            .faults
+            .retain(|(from, to, _)| !hosts.contains(from) || !hosts.contains(to));
     }
 
     /// Returns a hash of all data delivered so far. Identical runs have the same trace.
@@ -200,7 +252,7 @@ impl Network {
         let mut links = self.links.lock();
         self.complete_handshakes(&mut links, now);
         let Links {
-            cuts,
+            faults,
             connections,
             trace,
             ..
@@ -208,9 +260,19 @@ impl Network {
         connections.retain(|connection| {
             let mut connection = connection.lock();
             let [one, other] = connection.hosts;
-            for (side, way) in [(one, other), (other, one)].into_iter().enumerate() {
-                let pipe = &mut connection.pipes[side];
-                if !pipe.in_flight.is_empty() && !cuts.contains(&way) && !pipe.arrive(now, trace) {
+            for (side, (from, to)) in [(one, other), (other, one)].into_iter().enumerate() {
+                let has = |fault: LinkFault| faults.contains(&(from, to, fault));
+                let is_idle = connection.pipes[side].in_flight.is_empty();
+                if is_idle || connection.hangs || has(LinkFault::Cut) {
+                    continue;
+                }
+
+                let max_bytes = if has(LinkFault::LargePacketsVanish) {
+                    SMALL_PACKET_BYTES
+                } else {
+                    usize::MAX
+                };
+                if !connection.pipes[side].arrive(now, max_bytes, trace) {
                     connection.fail(ErrorKind::ConnectionReset);
                 }
             }
@@ -219,11 +281,12 @@ impl Network {
     }
 
     fn complete_handshakes(&self, links: &mut Links, now: Duration) {
-        let cuts = &links.cuts;
+        let faults = &links.faults;
         let arrives = |handshake: &mut Handshake| {
             handshake.at <= now
-                && !cuts.contains(&(handshake.from, handshake.to))
-                && !cuts.contains(&(handshake.to, handshake.from))
+                && !faults.contains(&(handshake.from, handshake.to, LinkFault::DialsHang))
+                && !faults.contains(&(handshake.from, handshake.to, LinkFault::Cut))
+                && !faults.contains(&(handshake.to, handshake.from, LinkFault::Cut))
         };
         for handshake in links.handshakes.extract_if(.., arrives) {
             let Handshake {
@@ -233,6 +296,18 @@ impl Network {
                 target_id,
                 ..
             } = handshake;
+            let failures = [
+                (LinkFault::DialsFail, ErrorKind::NotFound),
+                (LinkFault::DialsRefused, ErrorKind::ConnectionRefused),
+            ];
+            let failure = failures
+                .into_iter()
+                .find(|(fault, _)| faults.contains(&(from, to, *fault)));
+            if let Some((_, error)) = failure {
+                handshake.answer.send(Err(error.into())).ok();
+                continue;
+            }
+
             let connection = Arc::new(Mutex::new(Connection {
                 hosts: [from, to],
                 checked: purpose != CLIENT,
@@ -271,6 +346,8 @@ struct Connection {
     pipes: [Pipe; 2],
     /// The protocol on this connection has checksums, so bits may be flipped.
     checked: bool,
+    /// Nothing arrives in either direction.
+    hangs: bool,
     failed: Option<ErrorKind>,
 }
 
@@ -311,9 +388,12 @@ fn wake(waker: &mut Option<Waker>) {
 }
 
 impl Pipe {
-    /// Delivers the pieces that are due. Returns false if data arrived after the receiving end was dropped.
-    fn arrive(&mut self, now: Duration, trace: &mut u64) -> bool {
-        while let Some((_, piece)) = self.in_flight.pop_front_if(|(at, _)| *at <= now) {
+    /// Delivers the pieces that are due, and stops at one with more than `max_bytes`. Returns false if data arrived after
+    /// the receiving end was dropped.
+    fn arrive(&mut self, now: Duration, max_bytes: usize, trace: &mut u64) -> bool {
+        let arrives =
+            |(at, piece): &mut (Duration, Vec<u8>)| *at <= now && piece.len() <= max_bytes;
+        while let Some((_, piece)) = self.in_flight.pop_front_if(arrives) {
             let sum = u64::from(crc32c::crc32c(&piece)) << 32 | piece.len() as u64;
             let mixed = (*trace ^ sum).wrapping_add(now.as_micros() as u64);
             *trace = mixed.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);

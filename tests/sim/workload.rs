@@ -12,6 +12,7 @@ use kv_api::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use kv_api::mvccpb::event::EventType;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
@@ -45,7 +46,7 @@ pub struct ClientContext {
 /// watchers.
 pub fn spawn_clients(context: &ClientContext, mut spawn: impl FnMut(BoxFuture<'static, ()>)) {
     for number in 1..=11 {
-        let worker = Worker::new(context.clone(), number);
+        let worker = Worker::new(context.clone());
         spawn(match number {
             1..=4 => Box::pin(worker.read_and_write()),
             5..=6 => Box::pin(worker.read()),
@@ -60,12 +61,61 @@ pub async fn keep_lease(context: ClientContext, host: Host, id: i64) {
     let Ok(client) = context.transport.connect(host).await else {
         return;
     };
-    let worker = Worker::new(context, 0);
+    let worker = Worker::new(context);
     for _ in 0..15 {
         if worker.renew(&client, id).await != Some(true) {
             return;
         }
         sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Asks `host` for a large write, a linearizable read and the event of that write. Repeats this until it succeeds, or
+/// `served` is closed.
+pub async fn probe(context: ClientContext, host: Host, served: watch::Sender<bool>) {
+    let mut worker = Worker::new(context);
+    while !served.is_closed() {
+        if worker.probe_once(host).await.is_some() {
+            served.send_replace(true);
+            return;
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Writes `count` large values on `host`, without pauses.
+pub async fn write_burst(context: ClientContext, host: Host, count: i64) {
+    let Ok(client) = context.transport.connect(host).await else {
+        return;
+    };
+    let mut worker = Worker::new(context);
+    for _ in 0..count {
+        if worker.is_closing() || worker.put_large(&client).await.is_none() {
+            return;
+        }
+    }
+}
+
+/// Watches the key of [`write_burst`] on `host` for a few seconds.
+pub async fn watch_burst(context: ClientContext, host: Host) {
+    let Ok(client) = context.transport.connect(host).await else {
+        return;
+    };
+    let worker = Worker::new(context);
+    let wanted = large_puts_from(0);
+    let index = worker.begin_watch(wanted);
+    timeout(2 * CALL_TIMEOUT, worker.listen(&client, &wanted, index))
+        .await
+        .ok();
+    worker.end_watch(index);
+}
+
+fn large_puts_from(from: i64) -> WatchSpec {
+    WatchSpec {
+        keys: SHARED.start.into(),
+        from,
+        puts: true,
+        deletes: false,
     }
 }
 
@@ -80,7 +130,11 @@ struct Worker {
 }
 
 impl Worker {
-    fn new(context: ClientContext, number: u64) -> Worker {
+    fn new(context: ClientContext) -> Worker {
+        let number = context.recorder.with(|records| {
+            records.last_client += 1;
+            records.last_client
+        });
         let rng = Rng::with_seed(fastrand::u64(..));
         Worker {
             context,
@@ -152,6 +206,43 @@ impl Worker {
                 }
             }
         }
+    }
+
+    /// Returns the revision of the put, or `None` if it has failed.
+    async fn put_large(&mut self, client: &Client) -> Option<i64> {
+        self.count = (self.count + 1).next_multiple_of(calls::LARGE_VALUE_STEP) - 1;
+        let put = Request::Put(SHARED.start, self.unique(), 0);
+        match self.ask(client, put, 0, false).await {
+            Outcome::Answered(Ok(response)) => Some(response.revision),
+            _ => None,
+        }
+    }
+
+    async fn probe_once(&mut self, host: Host) -> Option<()> {
+        let opened = timeout(CALL_TIMEOUT, self.context.transport.connect(host)).await;
+        let client = opened.ok()?.ok()?;
+        let revision = self.put_large(&client).await?;
+
+        let wanted = large_puts_from(revision);
+        let read = Request::Get(wanted.keys, 0);
+        if self.ask(&client, read, 0, false).await == Outcome::Unknown {
+            return None;
+        }
+
+        let index = self.begin_watch(wanted);
+        let recorder = &self.context.recorder;
+        let event = async {
+            while recorder.with(|records| records.watches[index].next()) <= revision {
+                sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let received = tokio::select! {
+            biased;
+            _ = self.listen(&client, &wanted, index) => None,
+            waited = timeout(CALL_TIMEOUT, event) => waited.ok(),
+        };
+        self.end_watch(index);
+        received
     }
 
     fn any_request(&mut self) -> Request {
@@ -351,24 +442,34 @@ impl Worker {
         };
         loop {
             let client = self.connect().await;
-            let index = self.context.recorder.with(|records| {
-                records.watches.push(Watch {
-                    wanted,
-                    received: Vec::new(),
-                    lost: false,
-                });
-                records.watches.len() - 1
-            });
+            let index = self.begin_watch(wanted);
             let lifetime = self.millis(500..20_000);
             let listening = self.listen(&client, &wanted, index);
             // After a random time, the client closes the watch itself.
             timeout(lifetime, listening).await.ok();
-            wanted.from = self.context.recorder.with(|records| {
-                let watch = &mut records.watches[index];
-                watch.lost = true;
-                watch.next()
-            });
+            wanted.from = self.end_watch(index);
         }
+    }
+
+    /// Records a new watch, and returns its index.
+    fn begin_watch(&self, wanted: WatchSpec) -> usize {
+        self.context.recorder.with(|records| {
+            records.watches.push(Watch {
+                wanted,
+                received: Vec::new(),
+                lost: false,
+            });
+            records.watches.len() - 1
+        })
+    }
+
+    /// Records that a watch is no longer read. Returns the revision from which to resume it.
+    fn end_watch(&self, index: usize) -> i64 {
+        self.context.recorder.with(|records| {
+            let watch = &mut records.watches[index];
+            watch.lost = true;
+            watch.next()
+        })
     }
 
     async fn listen(&self, client: &Client, wanted: &WatchSpec, index: usize) -> Option<()> {

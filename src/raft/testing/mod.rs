@@ -2,6 +2,7 @@
 
 pub mod cluster;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -191,6 +192,12 @@ impl crate::Node {
             .expect("a readable log");
         let batches = entries.iter().flat_map(|entry| &entry.payload.batch);
         batches.map(|batch| batch.proposals().len()).sum()
+    }
+
+    /// Returns true if `ids` contain a majority of the voters in the newest membership known here.
+    pub fn is_quorum(&self, ids: &BTreeSet<u64>) -> bool {
+        let voters: BTreeSet<u64> = self.raft().voter_ids().collect();
+        voters.intersection(ids).count() * 2 > voters.len()
     }
 
     /// The cluster, as this member describes it to a joiner.

@@ -1,8 +1,10 @@
 //! One simulation run: members, clients, a network, and the faults injected into them.
 //!
 //! Time advances in ticks. In each tick, the network delivers what is due, and then every computer runs, in random
-//! order. After a phase with faults, all members must recover and converge. The checkers then verify the records.
+//! order. After a phase with random faults, only a majority is healed, and must make progress ([`liveness`]). Then all
+//! faults end, and all members must recover and converge. The checkers then verify the records.
 
+mod liveness;
 mod scenarios;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +21,7 @@ use super::checker::check_run;
 use super::history::Recorder;
 use super::host::Computer;
 use super::member::{Loss, Member, Running};
-use super::network::{Conditions, Host, Network};
+use super::network::{Conditions, Host, LinkFault, Network};
 use super::transport::Transport;
 use super::workload::ClientContext;
 use super::{member, membership, workload};
@@ -34,7 +36,7 @@ const CLIENTS: Host = 0;
 const WAN_DELAY: (Duration, Duration) = (Duration::from_millis(55), Duration::from_millis(75));
 
 /// The duration of the fault phase in seconds, and the time that members get to recover afterwards.
-const FAULT_PHASE_SECONDS: std::ops::Range<u64> = 3..16;
+const FAULT_PHASE_SECONDS: std::ops::Range<u64> = 3..13;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// After the fault phase, clients keep running for two periods of this length.
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
@@ -82,8 +84,8 @@ pub struct World {
     recorder: Recorder,
     scheduled: BTreeSet<(Duration, Recovery)>,
     fastest: u32,
-    /// Run the [`scenarios`] before the random faults.
-    has_scenarios: bool,
+    /// These run before the random faults.
+    scenarios: Vec<scenarios::Scenario>,
     /// Found the cluster with `--init` and `--join`, and replace machines with `--join` among the random faults.
     has_joins: bool,
     /// Print every fault, for replaying a seed.
@@ -144,7 +146,7 @@ impl World {
             recorder: Recorder::default(),
             scheduled: BTreeSet::new(),
             fastest: 1000,
-            has_scenarios: seed % 4 == 2 && size >= 3,
+            scenarios: scenarios::for_seed(seed),
             has_joins: seed % 4 == 1,
             rng,
             verbose,
@@ -172,7 +174,7 @@ impl World {
                 _ => self.start(host),
             }
         }
-        if self.has_scenarios {
+        if self.members.len() >= 3 {
             self.run_scenarios();
         }
         let until = self.now + Duration::from_secs(self.rng.u64(FAULT_PHASE_SECONDS));
@@ -183,6 +185,7 @@ impl World {
                 self.inject_fault();
             }
         }
+        self.heal_only_a_majority();
         self.end_faults();
         let recovered = self.recover();
         let mut violations = self
@@ -619,7 +622,7 @@ impl World {
         if is_up && self.rng.u8(..4) == 0 && self.may_lose(host) {
             return self.lose_disk(host);
         }
-        match self.rng.u8(..21) {
+        match self.rng.u8(..24) {
             0..2 if is_up => {
                 self.log(|| format!("m{host} is killed"));
                 self.kill(host);
@@ -696,6 +699,10 @@ impl World {
             18 if has_data && hosts.len() > 1 => {
                 self.start_with_wrong_flags(host, &hosts);
             }
+            19..22 if hosts.len() > 1 => {
+                self.break_connections(host);
+                self.schedule(100..7000, Recovery::HealPartition);
+            }
             _ => {
                 let conditions = Conditions {
                     delay: (
@@ -739,25 +746,71 @@ impl World {
         self.schedule(100..7000, Recovery::HealPartition);
     }
 
+    /// Breaks some connections of `host`, while others keep working.
+    fn break_connections(&mut self, host: Host) {
+        if self.rng.bool() {
+            self.log(|| format!("some connections of m{host} hang"));
+            self.network.hang_connections(host);
+        }
+
+        let fault = match self.rng.u8(..6) {
+            0 => return,
+            1 => LinkFault::DialsFail,
+            2 => LinkFault::DialsRefused,
+            3 => LinkFault::DialsHang,
+            _ => LinkFault::LargePacketsVanish,
+        };
+        let mut links = self.links_of(host);
+        links.retain(|_| self.rng.u8(..4) != 0);
+        self.log(|| format!("{fault:?} on {links:?}"));
+        for (from, to) in links {
+            self.network.break_link(from, to, fault);
+        }
+    }
+
+    fn break_links_of(&self, host: Host, fault: LinkFault) {
+        for (from, to) in self.links_of(host) {
+            self.network.break_link(from, to, fault);
+        }
+    }
+
+    /// Returns both directions between `host` and each other member.
+    fn links_of(&self, host: Host) -> Vec<(Host, Host)> {
+        let others = self.members.keys().filter(|other| **other != host);
+        others
+            .flat_map(|other| [(host, *other), (*other, host)])
+            .collect()
+    }
+
+    /// Cancels all scheduled recoveries except mounts: a disk may still be mounted late.
+    fn cancel_recoveries(&mut self) {
+        self.scheduled
+            .retain(|(_, recovery)| matches!(recovery, Recovery::Mount(_)));
+    }
+
+    /// Lets a member run at its normal speed, unless it has left the cluster.
+    fn heal_member(&mut self, host: Host) {
+        self.paused.remove(&host);
+        let Some(member) = self.members.get_mut(&host) else {
+            return;
+        };
+        member.computer.rate = 1000;
+        member.slowness.store(0, Ordering::Relaxed);
+        if !member.computer.is_up() {
+            self.start(host);
+        }
+    }
+
     /// Ends all faults.
     fn end_faults(&mut self) {
         self.log(|| "calm".into());
         self.network.heal();
         self.network.set_conditions(self.normal_conditions.clone());
         self.paused.clear();
-        // Cancel all scheduled recoveries except mounts: a disk may still be mounted late.
-        self.scheduled
-            .retain(|(_, recovery)| matches!(recovery, Recovery::Mount(_)));
+        self.cancel_recoveries();
         let hosts: Vec<Host> = self.members.keys().copied().collect();
         hosts.iter().for_each(|host| self.restore_flags(*host));
-        for host in hosts {
-            let member = self.members.get_mut(&host).expect("it is one of them");
-            member.computer.rate = 1000;
-            member.slowness.store(0, Ordering::Relaxed);
-            if !member.computer.is_up() {
-                self.start(host);
-            }
-        }
+        hosts.iter().for_each(|host| self.heal_member(*host));
         for _ in 0..2 {
             self.run_for(QUIET_PERIOD);
             self.restore_image();

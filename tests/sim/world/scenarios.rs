@@ -1,12 +1,13 @@
 //! Sequences of faults that random choice rarely produces. They run on a healthy cluster, before the random faults.
 //!
-//! A scenario checks nothing itself. It is skipped or cut short if the cluster does not reach the state that it needs.
+//! A scenario is skipped or cut short if the cluster does not reach the state that it needs. Those of this file check
+//! nothing themselves. Those of [`liveness`](super::liveness) demand progress.
 
 use std::time::Duration;
 
 use super::World;
 use crate::sim::member::Member;
-use crate::sim::network::Host;
+use crate::sim::network::{Host, LinkFault};
 use crate::sim::workload;
 
 /// How long a scenario waits for a state of the cluster: enough for an election, or for the longest TTL of a lease.
@@ -21,12 +22,28 @@ const REACTION_TIME: Duration = Duration::from_millis(1500);
 /// A lease that expires this soon after its leader is isolated expires before that leader notices its isolation.
 const EXPIRES_SOON: Duration = Duration::from_millis(300);
 
-impl World {
-    pub(super) fn run_scenarios(&mut self) {
-        for scenario in [
+/// This many writes exceed the entries that a leader keeps for its followers.
+const BURST_WRITES: i64 = 200;
+
+/// A scenario gets the leader and two of its followers.
+pub(super) type Scenario = fn(&mut World, Host, [Host; 2]);
+
+pub(super) fn for_seed(seed: u64) -> Vec<Scenario> {
+    match seed % 8 {
+        2 | 6 => vec![
             World::isolate_leader_before_expiry,
             World::delay_proposals_until_reelection,
-        ] {
+        ],
+        3 => vec![World::kill_leader_without_new_connections],
+        4 => vec![World::isolate_watched_follower],
+        7 => vec![World::lose_large_packets_at_leader],
+        _ => Vec::new(),
+    }
+}
+
+impl World {
+    pub(super) fn run_scenarios(&mut self) {
+        for scenario in std::mem::take(&mut self.scenarios) {
             let Some((leader, followers)) = self.run_until(World::roles) else {
                 return;
             };
@@ -47,10 +64,7 @@ impl World {
             return;
         };
         self.log(|| format!("m{leader} is isolated before lease {} expires", lease.0));
-        for other in self.members.keys().filter(|host| **host != leader) {
-            self.network.cut(leader, *other);
-            self.network.cut(*other, leader);
-        }
+        self.break_links_of(leader, LinkFault::Cut);
         if let Some(next) = self.run_until(|world| world.leaders().find(|host| *host != leader)) {
             let renewals = workload::keep_lease(self.client_context(), next, lease.0);
             self.clients.spawn(renewals);
@@ -73,26 +87,53 @@ impl World {
         self.run_for(REQUEST_TIME);
     }
 
+    /// Isolates a follower during a burst of writes. It then gets a snapshot, so its watcher must catch up from the store.
+    fn isolate_watched_follower(&mut self, leader: Host, [follower, _]: [Host; 2]) {
+        // A member that has just started accepts no clients yet.
+        self.run_for(REQUEST_TIME);
+
+        self.log(|| format!("m{follower} is isolated during a burst of writes"));
+        // A partition would leave entries in flight, and the leader does not purge those.
+        self.break_links_of(follower, LinkFault::DialsFail);
+        self.network.reset(follower);
+        self.clients
+            .spawn(workload::watch_burst(self.client_context(), follower));
+
+        let revision = |world: &World| world.recorder.with(|records| records.revision_log.last());
+        let goal = revision(self) + BURST_WRITES;
+        self.clients.spawn(workload::write_burst(
+            self.client_context(),
+            leader,
+            BURST_WRITES,
+        ));
+        self.run_until(|world| (revision(world) >= goal).then_some(()));
+        self.run_for(REQUEST_TIME);
+
+        self.network.heal();
+        self.run_for(REQUEST_TIME);
+    }
+
     /// Returns the leader and two voters that follow it, once the clients run.
     fn roles(&self) -> Option<(Host, [Host; 2])> {
         let leader = self.leaders().next().filter(|_| self.clients.is_up())?;
         let node = self.members[&leader].node()?;
         let follows = |id: u64| node.has_vote(id) && node.peers().is_active(id);
         let hosts = self.members.keys().copied();
+        let voters = hosts.filter(|host| self.voter(*host).is_some());
         let mut followers =
-            hosts.filter(|host| *host != leader && self.id(*host).is_some_and(follows));
+            voters.filter(|host| *host != leader && self.id(*host).is_some_and(follows));
         Some((leader, [followers.next()?, followers.next()?]))
     }
 
     /// Returns the hosts whose members act as the leader.
-    fn leaders(&self) -> impl Iterator<Item = Host> {
+    pub(super) fn leaders(&self) -> impl Iterator<Item = Host> {
         let members = self.members.values();
         let leaders = members.filter(|member| member.node().is_some_and(|node| node.is_leader()));
         leaders.map(|member| member.host)
     }
 
     /// Returns the ID of the member that runs on `host`.
-    fn id(&self, host: Host) -> Option<u64> {
+    pub(super) fn id(&self, host: Host) -> Option<u64> {
         Some(self.members.get(&host)?.node()?.identity().member_id)
     }
 
