@@ -40,8 +40,6 @@ pub struct Dialer {
     from: Option<IpAddr>,
     /// The timeout for establishing a connection, if any.
     limit: Option<Duration>,
-    /// See [`Stream::set_ack_timeout`].
-    ack_timeout: Option<Duration>,
 }
 
 impl Dialer {
@@ -62,14 +60,6 @@ impl Dialer {
     pub fn connecting_within(self, limit: Duration) -> Dialer {
         let limit = Some(limit);
         Dialer { limit, ..self }
-    }
-
-    /// Sets the [timeout for sent bytes](Stream::set_ack_timeout) of new connections.
-    pub fn with_ack_timeout(self, ack_timeout: Option<Duration>) -> Dialer {
-        Dialer {
-            ack_timeout,
-            ..self
-        }
     }
 
     /// Creates a dialer from a user's TLS flags. Also returns whether they imply TLS for addresses without a scheme.
@@ -125,9 +115,6 @@ impl Dialer {
                 tokio::time::timeout(self.limit.unwrap_or(Duration::MAX), connecting).await;
             let stream =
                 connected.unwrap_or_else(|_| Err(io::ErrorKind::HostUnreachable.into()))?;
-            if let Some(timeout) = self.ack_timeout {
-                stream.set_ack_timeout(timeout)?;
-            }
 
             if to.is_secure {
                 let stream = self.tls.connect(stream, &to.address.host(), http2).await?;

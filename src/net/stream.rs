@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kv_runtime::os;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
@@ -43,15 +42,6 @@ impl Stream {
             .with_interval(KEEPALIVE_AFTER);
         SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
         Ok(Stream::Tcp(stream))
-    }
-
-    /// Makes a plain TCP connection fail if the other side acknowledges no sent bytes for `timeout`. The kernel would
-    /// otherwise resend them for minutes.
-    pub(crate) fn set_ack_timeout(&self, timeout: Duration) -> io::Result<()> {
-        match self {
-            Stream::Tcp(stream) => os::set_ack_timeout(stream, timeout),
-            _ => Ok(()),
-        }
     }
 
     pub(crate) fn unix(stream: UnixStream) -> Stream {

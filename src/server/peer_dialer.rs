@@ -37,10 +37,6 @@ pub(crate) const LEADER: HeaderName = HeaderName::from_static("x-kv-leader");
 /// Timeout for connecting to another member. It allows for one lost SYN, which the kernel resends after one second.
 pub(super) const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
-/// A connection for log entries fails if the other member's kernel acknowledges no bytes for this long. The timeout of a
-/// request grows with its size, up to a minute. That is too long if a firewall has silently dropped the connection.
-const ACK_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// A recipient ID that matches any member.
 pub(crate) const ANY_MEMBER: u64 = 0;
 
@@ -94,8 +90,7 @@ impl Connect for PeerDialer {
             _ => (to, own_urls.and_then(|urls| urls.join(",").try_into().ok())),
         };
 
-        let ack_timeout = (lane == Lane::Append).then_some(ACK_TIMEOUT);
-        let dialer = self.dialer.clone().with_ack_timeout(ack_timeout);
+        let dialer = self.dialer.clone();
 
         Box::pin(async move {
             if urls.is_empty() {

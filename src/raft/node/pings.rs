@@ -223,7 +223,10 @@ impl Node {
         self.peers().record_round_trip(id, took);
 
         let now = self.clock().uptime();
-        if self.peers().answered(id, pong, now) {
+        let has_returned = self.peers().answered(id, pong, now);
+        self.links().keep_open(id, has_returned);
+
+        if has_returned {
             info!(
                 "peer-id" = peer,
                 "kv-version" = pong.kv_version,

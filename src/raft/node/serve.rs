@@ -4,6 +4,7 @@
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::stream::FuturesUnordered;
@@ -28,6 +29,7 @@ use openraft::vote::RaftLeaderId;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Semaphore, oneshot};
+use tokio::time::Instant;
 use tracing::warn;
 
 use super::{Node, stalls};
@@ -39,7 +41,7 @@ use crate::peers::introduction::{Receiver, Rejection};
 use crate::peers::link::{Answer, Ask};
 use crate::peers::message;
 use crate::peers::sender::CHUNK_TIMEOUT;
-use crate::peers::wire::{Frames, Wire, send, write_frame};
+use crate::peers::wire::{Arrival, Frames, RECEIPT, Wire, send, write_frame};
 use crate::propose;
 
 /// The maximum number of requests in progress on one connection. At this limit, no further requests are read. The limit
@@ -49,6 +51,12 @@ const MAX_PENDING_REQUESTS: usize = 1024;
 /// Requests for the sender's clients do not count towards that limit, because renewals would wait unread behind them.
 /// Beyond this number, they are rejected. A member sends half as many, and more only for cancelled calls.
 const MAX_CLIENT_REQUESTS: usize = 4096;
+
+/// While a long frame arrives, or reading is paused, the sender gets a receipt at least this often.
+const MAX_RECEIPT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The size of a jumbo frame of Ethernet.
+const MAX_PACKET_BYTES: usize = 9000;
 
 /// Writes a join to the administrative log. It gets a description of the joiner, and the reason if that was rejected.
 pub type LogJoin = Box<dyn Fn(&str, Result<(), &str>) + Send + Sync>;
@@ -132,6 +140,12 @@ impl Node {
         appends.received.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Records that a large entry or a snapshot is arriving, although the log does not grow yet.
+    fn record_transfer(&self) {
+        let appends = &self.0.links.appends;
+        appends.transfer_steps.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Stops a member that was imported from etcd, if the entries `ids` from its first leader conflict with its own
     /// committed entries. openraft would not notice the conflict, because it assumes that committed entries match.
     fn check_same_history(&self, mut ids: impl Iterator<Item = entry::LogId>) -> Result<(), Fault> {
@@ -163,7 +177,7 @@ impl Node {
                 0
             },
             last: self.log_end(),
-            unanswered: self.peers().is_silent(from),
+            unanswered: self.links().fault(from).is_some(),
             disk_low: self.is_disk_low(),
             // A slow member reports it before it counts as stalled, so that a leader with the same delay stays.
             unfit: self.stalls().is_slow() || stalls::unfit_reason(self).is_some(),
@@ -223,8 +237,12 @@ impl<L: LeaseService> Connection<L> {
         let mut out = BytesMut::new();
         let mut limit = MAX_PENDING_REQUESTS;
 
+        let receipt_interval = MAX_RECEIPT_INTERVAL.min(self.node.timing().election / 4);
+        let mut receipt_due = Instant::now() + receipt_interval;
+
         loop {
             let for_clients = MAX_CLIENT_REQUESTS - self.clients.available_permits();
+            let can_read = answers.len() < limit + for_clients;
             tokio::select! {
                 biased;
                 () = self.node.tasks().stop.cancelled() => return Ok(()),
@@ -233,22 +251,38 @@ impl<L: LeaseService> Connection<L> {
                     while let Some(Some((number, response))) = answers.next().now_or_never() {
                         write_frame(&mut out, number, &response);
                     }
-                    send(&mut write, &out).await?;
-                    sent.inc_by(out.len() as u64);
-                    out.clear();
                 }
-                next = frames.next::<PeerRequest>(), if answers.len() < limit + for_clients => {
-                    let Some((number, request)) = next? else {
-                        return Ok(());
-                    };
-                    // The chunks of a snapshot are stored one after the other.
-                    if matches!(request.ask, Some(Ask::Snapshot(_))) {
-                        limit = 1;
+                arrival = frames.read::<PeerRequest>(), if can_read => match arrival? {
+                    Arrival::Frame(number, request) => {
+                        // The chunks of a snapshot are stored one after the other.
+                        if matches!(request.ask, Some(Ask::Snapshot(_))) {
+                            limit = 1;
+                        }
+                        let connection = self.clone();
+                        answers.push(async move { (number, connection.respond(request).await) });
                     }
-                    let connection = self.clone();
-                    answers.push(async move { (number, connection.respond(request).await) });
+                    // The first bytes of a frame may have fitted into a small packet. They prove nothing about the rest.
+                    Arrival::Part(bytes) => if bytes > MAX_PACKET_BYTES {
+                        self.node.record_transfer();
+                        if Instant::now() >= receipt_due {
+                            write_frame(&mut out, RECEIPT, &PeerResponse::default());
+                        }
+                    },
+                    Arrival::End => return Ok(()),
+                },
+                // The sender's probes wait unread, for example while a snapshot is installed.
+                () = tokio::time::sleep_until(receipt_due), if !can_read => {
+                    self.node.record_transfer();
+                    write_frame(&mut out, RECEIPT, &PeerResponse::default());
                 }
                 () = self.abandoned() => return Err(io::ErrorKind::TimedOut.into()),
+            }
+
+            if !out.is_empty() {
+                send(&mut write, &out).await?;
+                sent.inc_by(out.len() as u64);
+                out.clear();
+                receipt_due = Instant::now() + receipt_interval;
             }
         }
     }
@@ -349,15 +383,15 @@ impl<L: LeaseService> Connection<L> {
     async fn answer(&self, ask: Ask) -> Result<Answer, Error> {
         let node = &self.node;
         Ok(match ask {
-            Ask::Append(append) => self.append(append).await?,
-            Ask::RequestVote(request_vote) => self.vote(&request_vote).await?,
+            Ask::Append(append) => self.in_time(self.append(append)).await?,
+            Ask::RequestVote(request_vote) => self.in_time(self.vote(&request_vote)).await?,
             Ask::Transfer(transfer) => {
                 let request = message::read_transfer(&transfer);
                 let done = node.raft().handle_transfer_leader(request).await;
                 done.map_err(stopped)?
                     .map_or_else(refuse, |()| Answer::TransferReply(TransferReply {}))
             }
-            Ask::Forward(forward) => self.forward(forward).await?,
+            Ask::Forward(forward) => self.in_time(self.forward(forward)).await?,
             Ask::ReadIndex(request) => {
                 let reader = Some((self.from, request.saved_term));
                 let index = async { Ok(node.confirmed_index(reader).await) };
@@ -423,6 +457,16 @@ impl<L: LeaseService> Connection<L> {
         run_on(&self.node.threads().main, work(self.node.clone())).await
     }
 
+    /// Limits a request that waits for a disk or a quorum. Such requests would otherwise fill the connection. A leader also
+    /// purges no entries while it waits for their response.
+    fn in_time(
+        &self,
+        answer: impl Future<Output = Result<Answer, Error>>,
+    ) -> impl Future<Output = Result<Answer, Error>> {
+        let answered = tokio::time::timeout(self.node.timing().request(), answer);
+        answered.map(|answered| answered.unwrap_or_else(|_| Err(ApiError::Timeout.into())))
+    }
+
     /// Awaits `answer`, but fails shortly before the requesting member would time out. That member will retry, and its
     /// abandoned requests would count towards [`MAX_CLIENT_REQUESTS`].
     async fn with_timeout<T>(
@@ -430,7 +474,7 @@ impl<L: LeaseService> Connection<L> {
         answer: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         let _permit = self.clients.try_acquire().map_err(|_| ApiError::NoLeader)?;
-        // After an election timeout without a response, the sender closes the connection and fails all its requests.
+        // The sender waits for one election timeout.
         let limit = self.node.timing().election * 3 / 4;
         let answered = tokio::time::timeout(limit, answer).await;
         answered.unwrap_or_else(|_| Err(ApiError::NoLeader.into()))

@@ -1,9 +1,13 @@
-//! A persistent connection to another member. Responses are matched to requests by number.
+//! A link to another member: a queue of requests, and the task that keeps a [`Connection`] for them.
 //!
-//! Requests are sent in order. The first request opens the connection. If it breaks, all pending requests fail, and the
-//! next request opens a new one.
+//! Requests are sent in order. If the connection breaks, all pending requests fail, and the next request opens a new one.
+//!
+//! New connections can fail while old ones work, for example if DNS is down or a certificate has expired. So links are
+//! opened before they are needed, and a silent connection is closed only once its replacement is open.
+//!
+//! A link does not limit the time for a response. The caller or the receiver does.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
@@ -12,27 +16,41 @@ use std::time::Duration;
 use bytes::BytesMut;
 pub(crate) use kv_api::kvpb::peer_request::Ask;
 pub(crate) use kv_api::kvpb::peer_response::Answer;
-use kv_api::kvpb::{Hello, PeerRequest, PeerResponse};
+use kv_api::kvpb::{Hello, PeerRequest, PeerResponse, SavedTerm};
 use kv_metrics as metrics;
 use kv_runtime::supervisor::Tasks;
 use openraft::base::BoxFuture;
 use parking_lot::Mutex;
-use tokio::io::{ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use super::connection::{Connection, Step};
 use super::followed::Followed;
 use super::traffic::Appends;
-use super::wire::{Connect, Frames, Lane, Wire, send, write_frame};
+use super::wire::{Connect, Frames, Lane, RECEIPT, Wire, send, write_frame};
 use crate::identity::Identity;
 
-/// Queued requests are combined into one socket write until the write has this many bytes. Combining them saves system
-/// calls.
-const WRITE_BYTES: usize = 256 << 10;
+/// A connection for entries counts as silent after this many election timeouts, and one for small requests after one. A
+/// replacement sends all unanswered entries again, so TCP first gets time for several retransmissions.
+const APPEND_SILENCE: u32 = 3;
 
-/// The lowest supported bandwidth, in bytes per second. Timeouts are extended by the transmission time at this rate.
-/// Otherwise a large entry could time out on every attempt, and no later entry would be committed.
-const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
+/// The same for a request with a connection of its own. A snapshot would have to start again.
+const SEPARATE_SILENCE: u32 = 6;
+
+/// A link is broken once it has failed for this many election timeouts. The restart of a sidecar proxy takes less.
+const BROKEN_AFTER: u32 = 2;
+
+/// The last two limits do not shrink with an election timeout below this one.
+const DEFAULT_ELECTION: Duration = Duration::from_secs(1);
+
+/// The interval between the probes that keep a link open.
+const KEEP_OPEN_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The shortest interval between two attempts to replace a silent connection.
+const DIAL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The shared links that pings do not use.
+const WORK_LANES: [Lane; 2] = [Lane::Append, Lane::Clients];
 
 /// A request to another member has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -62,11 +80,29 @@ impl LinkError {
 /// are the receiver's ID, the acknowledgements if the request is the first, and the request.
 pub(crate) type Introducer = Arc<dyn Fn(u64, Option<&Followed>, &mut PeerRequest) + Send + Sync>;
 
-type Waiter = oneshot::Sender<Result<Answer, LinkError>>;
+pub(super) type Waiter = oneshot::Sender<Result<Answer, LinkError>>;
 
 struct Request {
     ask: Ask,
-    waiter: Waiter,
+    waiter: Option<Waiter>,
+}
+
+/// A small request that the receiver answers at once.
+const PROBE: Request = Request {
+    ask: Ask::SavedTerm(SavedTerm {}),
+    waiter: None,
+};
+
+/// Whether requests get through on a link.
+#[derive(Default)]
+struct Health {
+    /// Since when no response has arrived, and the latest error.
+    failing: Option<(Instant, String)>,
+    /// Until this time, the link counts as broken, because one new connection after the other has become silent. That
+    /// happens if only small packets get through.
+    hangs_until: Option<Instant>,
+    /// When [`Links::keep_open`] last sent a probe.
+    probed: Option<Instant>,
 }
 
 /// One connection to one member. Cloning shares it.
@@ -74,6 +110,7 @@ struct Request {
 pub(crate) struct Link {
     pub(crate) to: u64,
     queue: mpsc::UnboundedSender<Request>,
+    health: Arc<Mutex<Health>>,
 }
 
 impl Link {
@@ -83,6 +120,7 @@ impl Link {
         ask: Ask,
     ) -> impl Future<Output = Result<Answer, LinkError>> + Send + use<> {
         let (waiter, answer) = oneshot::channel();
+        let waiter = Some(waiter);
         let sent = self.queue.send(Request { ask, waiter }).is_ok();
         let to = self.to;
         async move {
@@ -105,7 +143,7 @@ pub(crate) struct Links {
     own: Identity,
     sign: Introducer,
     connect: Arc<dyn Connect>,
-    /// The timeout for connecting, and for a response.
+    /// The election timeout, which is also the timeout for connecting.
     timeout: Duration,
     /// The link for each member and [`Lane`]. All callers share these links.
     links: Mutex<HashMap<(u64, Lane), Link>>,
@@ -113,14 +151,6 @@ pub(crate) struct Links {
     pub(crate) followed: Arc<Followed>,
     tasks: Tasks,
 }
-
-/// The timeout of a request that has a connection of its own. It is long, because the last chunk of a snapshot gets its
-/// response only after the whole snapshot is installed.
-const SEPARATE_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// Entries and forwarded proposals may take this many election timeouts. Their responses wait for up to two syncs, or
-/// for a long entry.
-const APPEND_TIMEOUTS: u32 = 3;
 
 impl Links {
     pub(crate) fn new(
@@ -145,18 +175,64 @@ impl Links {
     pub(crate) fn to(&self, id: u64, lane: Lane) -> Link {
         let mut links = self.links.lock();
         let link = links.entry((id, lane));
-        let timeout = match lane {
-            Lane::Append => APPEND_TIMEOUTS * self.timeout,
+        let silence = match lane {
+            Lane::Append => APPEND_SILENCE * self.timeout,
             _ => self.timeout,
         };
-        link.or_insert_with(|| self.create(id, lane, timeout))
+        link.or_insert_with(|| self.create(id, lane, silence))
             .clone()
     }
 
-    /// Returns a dedicated link for a request whose response may take long. On a shared link, the request would time
-    /// out after one election timeout and fail all other requests. The connection is closed when the link is dropped.
+    /// Returns a dedicated link for a request that may take long. Dropping the link closes its connection, which cancels
+    /// the request.
     pub(crate) fn separate(&self, id: u64, lane: Lane) -> Link {
-        self.create(id, lane, SEPARATE_TIMEOUT)
+        self.create(
+            id,
+            lane,
+            SEPARATE_SILENCE * self.timeout.max(DEFAULT_ELECTION),
+        )
+    }
+
+    /// Opens and probes the other links to a member that has answered a ping. `has_returned` is true if the ping before
+    /// has failed.
+    pub(crate) fn keep_open(&self, id: u64, has_returned: bool) {
+        for lane in WORK_LANES {
+            let link = self.to(id, lane);
+            let mut health = link.health.lock();
+            if has_returned {
+                // The failures so far say nothing about this link in particular.
+                *health = Health::default();
+            }
+
+            let is_due = health
+                .probed
+                .is_none_or(|at| at.elapsed() >= KEEP_OPEN_INTERVAL);
+            if is_due || health.failing.is_some() {
+                health.probed = Some(Instant::now());
+                link.queue.send(PROBE).ok();
+            }
+        }
+    }
+
+    /// Returns the reason if one of the shared links to a member is broken.
+    pub(crate) fn fault(&self, id: u64) -> Option<String> {
+        let limit = BROKEN_AFTER * self.timeout.max(DEFAULT_ELECTION);
+        let links = self.links.lock();
+
+        WORK_LANES
+            .into_iter()
+            .chain([Lane::Control])
+            .find_map(|lane| {
+                let health = links.get(&(id, lane))?.health.lock();
+                if health
+                    .hangs_until
+                    .is_some_and(|until| Instant::now() < until)
+                {
+                    return Some("connections open, but then hang".to_string());
+                }
+                let (since, error) = health.failing.as_ref()?;
+                (since.elapsed() >= limit).then(|| error.clone())
+            })
     }
 
     /// Closes the links to the members that `is_needed` rejects, once no request uses them.
@@ -191,9 +267,10 @@ impl Links {
         }
     }
 
-    fn create(&self, to: u64, lane: Lane, timeout: Duration) -> Link {
+    fn create(&self, to: u64, lane: Lane, silence: Duration) -> Link {
         // The queue of requests is unbounded, because `Link::ask` never waits. Callers limit their pending requests.
         let (queue, requests) = mpsc::unbounded_channel();
+        let health = Arc::<Mutex<Health>>::default();
         let task = LinkTask {
             own: self.own,
             sign: self.sign.clone(),
@@ -202,16 +279,18 @@ impl Links {
             to,
             lane,
             connect_timeout: self.timeout,
-            timeout,
+            silence,
             requests,
-            number: 0,
+            health: health.clone(),
+            replaced: None,
         };
+
         self.tasks.spawn_consensus("peer link", task.run());
-        Link { to, queue }
+        Link { to, queue, health }
     }
 }
 
-/// The task that opens the connection of a [`Link`], sends its requests and reads the responses.
+/// The task that opens the connections of a [`Link`], and passes its requests to them.
 struct LinkTask {
     own: Identity,
     followed: Arc<Followed>,
@@ -220,142 +299,168 @@ struct LinkTask {
     to: u64,
     lane: Lane,
     connect_timeout: Duration,
-    timeout: Duration,
+    /// After this time, a connection counts as silent.
+    silence: Duration,
     requests: mpsc::UnboundedReceiver<Request>,
-    /// The sequence number of the last request on this link.
-    number: u64,
-}
-
-/// The pending requests, shared by the writing and the reading half of a connection.
-type Waiting = Mutex<PendingRequests>;
-
-#[derive(Default)]
-struct PendingRequests {
-    /// The pending requests by number. Each has its size in bytes, its latest expected arrival at the peer, and its
-    /// waiter.
-    requests: BTreeMap<u64, (u64, Instant, Waiter)>,
-    /// The total size of the pending requests. They are transmitted in sequence, so each waits for the earlier ones.
-    bytes: u64,
-}
-
-impl PendingRequests {
-    fn add(&mut self, number: u64, bytes: u64, waiter: Waiter) {
-        self.bytes += bytes;
-        let takes = Duration::from_micros(self.bytes * 1_000_000 / MIN_BYTES_PER_SECOND);
-        let asked = (bytes, Instant::now() + takes, waiter);
-        self.requests.insert(number, asked);
-    }
-
-    fn remove(&mut self, number: u64) -> Option<Waiter> {
-        let (bytes, _, waiter) = self.requests.remove(&number)?;
-        self.bytes -= bytes;
-        debug_assert!(!self.requests.is_empty() || self.bytes == 0);
-        Some(waiter)
-    }
+    health: Arc<Mutex<Health>>,
+    /// When a silent connection was last replaced at the first attempt.
+    replaced: Option<Instant>,
 }
 
 impl LinkTask {
     async fn run(mut self) {
         while let Some(first) = self.requests.recv().await {
-            let opening = self.connect.open(self.own, self.to, self.lane);
-            let opened = tokio::time::timeout(self.connect_timeout, opening).await;
-            match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-                Ok(wire) => self.use_connection(wire, first).await,
-                Err(error) => self.refuse(first, &error),
+            let start = Instant::now();
+            let mut connection = match self.dial().await {
+                Ok(connection) => connection,
+                Err(error) => {
+                    self.record_failure(start, &error);
+                    self.fail(first.waiter, &error, false);
+                    self.refuse_queued(&error);
+                    continue;
+                }
+            };
+
+            self.push(&mut connection, first);
+            if let Err(error) = self.use_connection(&mut connection).await {
+                self.record_failure(Instant::now(), &error);
+                self.fail(connection.take_waiters(), &error, true);
             }
+        }
+    }
+
+    async fn dial(&self) -> io::Result<Connection> {
+        let opening = self.connect.open(self.own, self.to, self.lane);
+        let wire = tokio::time::timeout(self.connect_timeout, opening).await??;
+        Ok(Connection::new(wire, self.to))
+    }
+
+    /// Uses a connection and its replacements, until one breaks or the link is dropped.
+    async fn use_connection(&mut self, connection: &mut Connection) -> io::Result<()> {
+        loop {
+            let deadline = connection.deadline(self.silence);
+            let is_late = async {
+                tokio::time::sleep_until(deadline?).await;
+                Some(())
+            };
+
+            // Requests stay in the queue during a write, because they may be cancelled meanwhile.
+            tokio::select! {
+                biased;
+                step = connection.step() => if step? == Step::Received {
+                    self.health.lock().failing = None;
+                },
+                request = self.requests.recv(), if connection.is_flushed() => {
+                    let Some(request) = request else {
+                        return Ok(());
+                    };
+                    self.push(connection, request);
+                    while connection.has_room() && let Ok(request) = self.requests.try_recv() {
+                        self.push(connection, request);
+                    }
+                }
+                Some(()) = is_late => if connection.is_probed() {
+                    self.replace(connection).await?;
+                } else {
+                    self.push(connection, PROBE);
+                },
+            }
+        }
+    }
+
+    /// Dials until a silent connection has a replacement, or responds after all. Each failed attempt fails all requests.
+    async fn replace(&mut self, connection: &mut Connection) -> io::Result<()> {
+        let silence = io::Error::new(io::ErrorKind::TimedOut, "the connection is silent");
+        self.record_failure(connection.quiet_since(), &silence);
+
+        let mut next_attempt = Instant::now();
+        let mut has_failed = false;
+        while !self.requests.is_closed() {
+            let dial = async {
+                tokio::time::sleep_until(next_attempt).await;
+                next_attempt = Instant::now() + DIAL_INTERVAL;
+                self.dial().await
+            };
+            let dialed = tokio::select! {
+                biased;
+                received = connection.received() => return received.map(|()| self.health.lock().failing = None),
+                dialed = dial => dialed,
+            };
+            self.fail(connection.take_waiters(), &silence, true);
+
+            match dialed {
+                Ok(replacement) => {
+                    if !has_failed {
+                        self.record_hang();
+                    }
+                    *connection = replacement;
+                    self.push(connection, PROBE);
+                    return Ok(());
+                }
+                Err(error) => {
+                    has_failed = true;
+                    self.record_failure(Instant::now(), &error);
+                    self.refuse_queued(&error);
+                }
+            }
+        }
+        Err(silence)
+    }
+
+    fn push(&self, connection: &mut Connection, Request { ask, waiter }: Request) {
+        // A cancelled request would only delay others on a slow network.
+        if waiter.as_ref().is_some_and(Waiter::is_closed) {
+            return;
+        }
+
+        let mut request = PeerRequest {
+            ask: Some(ask),
+            ..PeerRequest::default()
+        };
+        let followed = connection.is_unused().then_some(&*self.followed);
+        (self.sign)(self.to, followed, &mut request);
+        connection.push(&request, waiter);
+    }
+
+    fn record_failure(&self, since: Instant, error: &io::Error) {
+        let mut health = self.health.lock();
+        let since = health.failing.take().map_or(since, |(earlier, _)| earlier);
+        health.failing = Some((since, error.to_string()));
+    }
+
+    /// Records that a connection was silent, although a new one opened at once. A single such case is harmless: a
+    /// firewall may have forgotten the connection.
+    fn record_hang(&mut self) {
+        let now = Instant::now();
+        let period = 2 * self.silence;
+        if self
+            .replaced
+            .replace(now)
+            .is_some_and(|last| now < last + period)
+        {
+            self.health.lock().hangs_until = Some(now + period);
         }
     }
 
     /// Fails all queued requests after a failed attempt to connect.
-    fn refuse(&mut self, first: Request, error: &io::Error) {
-        let mut next = Some(first);
-        while let Some(request) = next {
+    fn refuse_queued(&mut self, error: &io::Error) {
+        while let Ok(request) = self.requests.try_recv() {
             self.fail(request.waiter, error, false);
-            next = self.requests.try_recv().ok();
         }
     }
 
-    fn fail(&self, waiter: Waiter, error: &io::Error, sent: bool) {
-        metrics::PEER_SENT_FAILURES
-            .with_label_values(&[&format!("{:x}", self.to)])
-            .inc();
-        let unreached = LinkError {
-            to: self.to,
-            reason: error.to_string(),
-            sent,
-            foreign: error.kind() == io::ErrorKind::PermissionDenied,
-        };
-        waiter.send(Err(unreached)).ok();
-    }
-
-    /// Uses a connection until it breaks.
-    async fn use_connection(&mut self, wire: Box<dyn Wire>, first: Request) {
-        let (read, write) = tokio::io::split(wire);
-        let frames = Frames::new(read).counted(self.to);
-        let waiting = Waiting::default();
-        let timeout = self.timeout;
-        let interval = self.connect_timeout;
-
-        let error = tokio::select! {
-            biased;
-            error = read_responses(frames, &waiting, timeout, interval) => error,
-            error = self.write_requests(write, &waiting, first) => error,
-        };
-
-        for (_, _, waiter) in waiting.into_inner().requests.into_values() {
-            self.fail(waiter, &error, true);
-        }
-    }
-
-    async fn write_requests(
-        &mut self,
-        mut write: WriteHalf<Box<dyn Wire>>,
-        waiting: &Waiting,
-        first: Request,
-    ) -> io::Error {
-        let mut out = BytesMut::new();
-        let mut next = Some(first);
-        let mut is_first = true;
-        let sent = metrics::PEER_SENT_BYTES.with_label_values(&[&format!("{:x}", self.to)]);
-
-        loop {
-            while let Some(Request { ask, waiter }) = next {
-                // Skip cancelled requests, which would only delay others on a slow network.
-                if !waiter.is_closed() {
-                    self.number += 1;
-                    let before = out.len();
-                    // The timeout counts the size of forwarded proposals three times, because the leader responds only
-                    // after it has replicated them.
-                    let ways = if matches!(ask, Ask::Forward(_)) { 3 } else { 1 };
-                    let mut request = PeerRequest {
-                        ask: Some(ask),
-                        ..PeerRequest::default()
-                    };
-                    (self.sign)(self.to, is_first.then_some(&*self.followed), &mut request);
-                    is_first = false;
-
-                    write_frame(&mut out, self.number, &request);
-                    let bytes = (out.len() - before) as u64 * ways;
-                    waiting.lock().add(self.number, bytes, waiter);
-                }
-
-                next = if out.len() < WRITE_BYTES {
-                    self.requests.try_recv().ok()
-                } else {
-                    None
-                };
-            }
-
-            if let Err(error) = send(&mut write, &out).await {
-                return error;
-            }
-            sent.inc_by(out.len() as u64);
-            out.clear();
-
-            next = self.requests.recv().await;
-            if next.is_none() {
-                return io::ErrorKind::NotConnected.into();
-            }
+    fn fail(&self, waiters: impl IntoIterator<Item = Waiter>, error: &io::Error, sent: bool) {
+        for waiter in waiters {
+            metrics::PEER_SENT_FAILURES
+                .with_label_values(&[&format!("{:x}", self.to)])
+                .inc();
+            let unreached = LinkError {
+                to: self.to,
+                reason: error.to_string(),
+                sent,
+                foreign: error.kind() == io::ErrorKind::PermissionDenied,
+            };
+            waiter.send(Err(unreached)).ok();
         }
     }
 }
@@ -386,41 +491,15 @@ pub(crate) async fn ask_once(mut wire: Box<dyn Wire>, ask: Ask) -> io::Result<An
     write_frame(&mut out, 1, &request);
     send(&mut wire, &out).await?;
 
-    let answered = Frames::new(wire).next::<PeerResponse>().await?;
-    let answer = answered.and_then(|(_, response)| response.answer);
-    answer.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
-}
-
-/// Returns when the connection fails, or a request is older than `timeout`. That is checked at least once per `interval`.
-async fn read_responses(
-    mut frames: Frames<ReadHalf<Box<dyn Wire>>>,
-    waiting: &Waiting,
-    timeout: Duration,
-    interval: Duration,
-) -> io::Error {
-    loop {
-        let next = tokio::time::timeout(interval, frames.next::<PeerResponse>()).await;
-        match next {
-            Ok(Ok(Some((number, response)))) => {
-                let waiter = waiting.lock().remove(number);
-                if let (Some(waiter), Some(answer)) = (waiter, response.answer) {
-                    waiter.send(Ok(answer)).ok();
-                }
-            }
-            Ok(Ok(None)) => return io::ErrorKind::ConnectionReset.into(),
-            Ok(Err(error)) => return error,
-            Err(_) => {}
-        }
-
-        let oldest = waiting
-            .lock()
-            .requests
-            .first_key_value()
-            .map(|(_, (_, arrived, _))| *arrived);
-        if oldest.is_some_and(|arrived| arrived.elapsed() >= timeout) {
-            return io::ErrorKind::TimedOut.into();
+    let mut frames = Frames::new(wire);
+    while let Some((number, response)) = frames.next::<PeerResponse>().await? {
+        if number != RECEIPT {
+            return response
+                .answer
+                .ok_or_else(|| io::ErrorKind::InvalidData.into());
         }
     }
+    Err(io::ErrorKind::UnexpectedEof.into())
 }
 
 #[cfg(test)]
@@ -494,30 +573,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn timeout_is_extended_for_a_large_entry() {
-        let (link, mut far) = link();
-        let ask = append(1 << 20);
-        let mut frame = BytesMut::new();
-        let request = PeerRequest {
-            ask: Some(ask.clone()),
-            ..PeerRequest::default()
-        };
-        write_frame(&mut frame, 1, &request);
-        let slow = async {
-            let mut left = frame.len();
-            let mut piece = vec![0; 64 << 10];
-            while left > 0 {
-                tokio::time::sleep(TIMEOUT / 4).await;
-                left -= far.read(&mut piece).await.expect("an open connection");
-            }
-            answer(&mut far, 1).await;
-        };
-        let (answer, ()) = tokio::join!(link.ask(ask), slow);
-        assert!(matches!(answer, Ok(Answer::Appended(_))), "{answer:?}");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn append_times_out_after_three_election_timeouts() {
+    async fn append_fails_after_three_election_timeouts_of_silence() {
         let ((links, _far), start) = (links(), Instant::now());
         let asked = links.to(2, Lane::Append).ask(append(1)).await;
         asked.expect_err("the peer does not respond");
@@ -525,12 +581,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_separate_link_waits_for_a_slow_response() {
-        let (links, mut far) = links();
-        let link = links.separate(2, Lane::Control);
+    async fn link_waits_for_a_slow_response_while_probes_are_answered() {
+        let (link, far) = link();
+        let (read, mut write) = tokio::io::split(far);
+        let mut frames = Frames::new(read);
+
+        let start = Instant::now();
         let slow = async {
-            tokio::time::sleep(10 * TIMEOUT).await;
-            answer(&mut far, 1).await;
+            while start.elapsed() < 10 * TIMEOUT {
+                let next = frames.next::<PeerRequest>().await.expect("a valid frame");
+                if let Some((number @ 2.., _)) = next {
+                    answer(&mut write, number).await;
+                }
+            }
+            answer(&mut write, 1).await;
         };
         let (answer, ()) = tokio::join!(link.ask(append(1)), slow);
         assert!(answer.is_ok(), "{answer:?}");

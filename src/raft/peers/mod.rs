@@ -1,5 +1,6 @@
 //! The state of the other members, and the transport between members.
 
+mod connection;
 pub(crate) mod followed;
 pub(crate) mod foreign;
 pub(crate) mod introduction;

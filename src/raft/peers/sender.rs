@@ -33,8 +33,11 @@ const DISK_FULL_PAUSE: Duration = Duration::from_secs(10);
 const CHUNK_BYTES: usize = 2 << 20;
 
 /// The timeout for each snapshot chunk except the last. A stuck transfer must end, because it pauses compaction. A
-/// chunk takes 16 s at the lowest supported bandwidth.
+/// chunk takes 16 s at 1 Mbit/s.
 pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The timeout for the last chunk, which gets its response only after the whole snapshot is installed.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The leader's side of a transfer.
 pub(crate) struct Sender {
@@ -149,7 +152,7 @@ impl Sender {
             {
                 let installs = last && unanswered.is_empty();
                 let limit = if installs {
-                    Duration::MAX
+                    INSTALL_TIMEOUT
                 } else {
                     CHUNK_TIMEOUT
                 };

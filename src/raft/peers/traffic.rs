@@ -8,6 +8,8 @@ use std::time::Duration;
 pub(crate) struct Appends {
     pub(crate) sent: AtomicU64,
     pub(crate) received: AtomicU64,
+    /// Grows while a large entry or a snapshot arrives.
+    pub(crate) transfer_steps: AtomicU64,
 }
 
 /// Round-trip times to another member, in seconds.

@@ -1,8 +1,11 @@
 //! The transport between members: frames over bidirectional byte streams. Simulations replace it through [`Connect`].
 //!
 //! ```text
-//! frame = payload length (u32 LE) | CRC-32C (u32 LE) of number and payload | number (u64 LE) | payload
+//! frame = payload length (u32) | its complement (u32) | CRC-32C (u32) of number and payload | number (u64) | payload
 //! ```
+//!
+//! Integers are little-endian. The length has its own check: if it were damaged, the receiver would take all later frames
+//! for parts of a long one.
 
 use std::io;
 use std::time::Duration;
@@ -57,8 +60,14 @@ pub trait Connect: Send + Sync + 'static {
     ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>>;
 }
 
-/// The length of a frame's header in bytes: payload length, checksum and request number.
-const HEAD_BYTES: usize = 16;
+/// The length of a frame's header in bytes: the fields before the payload.
+const HEAD_BYTES: usize = 20;
+
+/// The offset of a frame's number, where its checksummed bytes begin.
+const NUMBER_AT: usize = 12;
+
+/// The number of a response that belongs to no request. It tells the sender that its bytes arrive.
+pub(crate) const RECEIPT: u64 = u64::MAX;
 
 /// The size limit of a frame. A longer frame counts as damaged, because a log entry is never much larger than the
 /// largest client request.
@@ -66,12 +75,12 @@ const MAX_FRAME_BYTES: usize = 1 << 30;
 // The size limit of a frame must fit into the four bytes of the length field.
 const _: () = assert!(MAX_FRAME_BYTES <= u32::MAX as usize);
 
-/// The read timeout in the middle of a frame. It detects a damaged length field, which could otherwise block a snapshot
-/// connection for minutes. It is longer than TCP's retransmission delay after a short outage.
+/// The read timeout in the middle of a frame. It frees a connection whose sender has given up, but could not close it. It
+/// is longer than TCP's retransmission delay after a short outage.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A full receive buffer gets this many bytes of free space. It is never sized by a frame's length field, which may be
-/// damaged.
+/// A full receive buffer gets this many bytes of free space. It grows with the bytes that arrive, not with the length
+/// that a frame announces.
 const READ_BYTES: usize = 64 << 10;
 
 /// The receive buffer counts as full with fewer free bytes than this. Until then, further frames share it: an entry in
@@ -81,14 +90,25 @@ const MIN_READ_BYTES: usize = 4 << 10;
 /// Appends a message to `out` as one frame.
 pub(crate) fn write_frame(out: &mut BytesMut, number: u64, message: &impl Message) {
     let start = out.len();
-    out.put_bytes(0, 8);
+    out.put_bytes(0, NUMBER_AT);
     out.put_u64_le(number);
     message.encode(out).expect("the buffer grows");
 
-    let length = out.len() - start - HEAD_BYTES;
-    let sum = crc32c::crc32c(&out[start + 8..]);
-    out[start..start + 4].copy_from_slice(&(length as u32).to_le_bytes());
-    out[start + 4..start + 8].copy_from_slice(&sum.to_le_bytes());
+    let length = (out.len() - start - HEAD_BYTES) as u32;
+    let (mut head, checked) = out[start..].split_at_mut(NUMBER_AT);
+    head.put_u32_le(length);
+    head.put_u32_le(!length);
+    head.put_u32_le(crc32c::crc32c(checked));
+}
+
+/// The result of [`Frames::read`].
+pub(crate) enum Arrival<M> {
+    /// A message and its number.
+    Frame(u64, M),
+    /// More of a frame has arrived, and this many of its bytes are here now.
+    Part(usize),
+    /// The stream has ended between frames.
+    End,
 }
 
 /// Reads frames from a stream.
@@ -121,57 +141,73 @@ impl<R: AsyncRead + Unpin> Frames<R> {
     /// Returns the next message and its number, or `None` if the stream ends between frames. Cancel safe.
     pub(crate) async fn next<M: Message + Default>(&mut self) -> io::Result<Option<(u64, M)>> {
         loop {
-            if let Some((number, payload)) = take_frame(&mut self.buffer)? {
-                let message = M::decode(payload).map_err(|error| damaged(&error.to_string()))?;
-                return Ok(Some((number, message)));
-            }
-
-            if self.buffer.capacity() - self.buffer.len() < MIN_READ_BYTES {
-                self.buffer.reserve(READ_BYTES);
-            }
-            let is_between = self.buffer.is_empty();
-            let read = self.wire.read_buf(&mut self.buffer);
-            let read = if is_between {
-                read.await?
-            } else {
-                tokio::time::timeout_at(self.last_read + FRAME_TIMEOUT, read).await??
-            };
-
-            self.last_read = Instant::now();
-            if let Some(received) = &self.received {
-                received.inc_by(read as u64);
-            }
-
-            if read == 0 {
-                return if self.buffer.is_empty() {
-                    Ok(None)
-                } else {
-                    Err(io::ErrorKind::UnexpectedEof.into())
-                };
+            match self.read().await? {
+                Arrival::Frame(number, message) => return Ok(Some((number, message))),
+                Arrival::Part(_) => {}
+                Arrival::End => return Ok(None),
             }
         }
+    }
+
+    /// Like [`Frames::next`], but also returns for each part of a frame. Cancel safe.
+    pub(crate) async fn read<M: Message + Default>(&mut self) -> io::Result<Arrival<M>> {
+        let mut frame = take_frame(&mut self.buffer)?;
+        if frame.is_none() {
+            match self.fill().await? {
+                0 if self.buffer.is_empty() => return Ok(Arrival::End),
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                _ => frame = take_frame(&mut self.buffer)?,
+            }
+        }
+
+        let Some((number, payload)) = frame else {
+            return Ok(Arrival::Part(self.buffer.len()));
+        };
+        let message = M::decode(payload).map_err(|error| damaged(&error.to_string()))?;
+        Ok(Arrival::Frame(number, message))
+    }
+
+    /// Reads once from the stream, and returns the number of new bytes.
+    async fn fill(&mut self) -> io::Result<usize> {
+        if self.buffer.capacity() - self.buffer.len() < MIN_READ_BYTES {
+            self.buffer.reserve(READ_BYTES);
+        }
+
+        let is_between_frames = self.buffer.is_empty();
+        let read = self.wire.read_buf(&mut self.buffer);
+        let count = if is_between_frames {
+            read.await?
+        } else {
+            tokio::time::timeout_at(self.last_read + FRAME_TIMEOUT, read).await??
+        };
+
+        self.last_read = Instant::now();
+        if let Some(received) = &self.received {
+            received.inc_by(count as u64);
+        }
+        Ok(count)
     }
 }
 
 fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<(u64, Bytes)>> {
-    if buffer.len() < HEAD_BYTES {
+    let Some(mut head) = buffer.get(..HEAD_BYTES) else {
         return Ok(None);
-    }
-
-    let mut head = &buffer[..HEAD_BYTES];
+    };
     let length = head.get_u32_le();
+    let complement = head.get_u32_le();
     let sum = head.get_u32_le();
     let number = head.get_u64_le();
-    let length = length as usize;
-    if length > MAX_FRAME_BYTES {
-        return Err(damaged("the frame is too long"));
+
+    if complement != !length || length as usize > MAX_FRAME_BYTES {
+        return Err(damaged("the frame has a wrong length"));
     }
-    if buffer.len() < HEAD_BYTES + length {
+    let end = HEAD_BYTES + length as usize;
+    if buffer.len() < end {
         return Ok(None);
     }
 
-    let frame = buffer.split_to(HEAD_BYTES + length).freeze();
-    if crc32c::crc32c(&frame[8..]) != sum {
+    let frame = buffer.split_to(end).freeze();
+    if crc32c::crc32c(&frame[NUMBER_AT..]) != sum {
         return Err(damaged("the frame has a wrong checksum"));
     }
     Ok(Some((number, frame.slice(HEAD_BYTES..))))
@@ -197,7 +233,7 @@ mod tests {
         for number in 0..3 {
             write_frame(&mut bytes, number, &id(1 << (20 * number)));
         }
-        for cut in [1, 15, 16, 17, bytes.len()] {
+        for cut in [1, HEAD_BYTES - 1, HEAD_BYTES, HEAD_BYTES + 1, bytes.len()] {
             let (near, mut far) = tokio::io::duplex(cut);
             let sent = bytes.clone();
             let writing = async move {
@@ -262,8 +298,7 @@ mod tests {
             frames.next::<LogId>().await
         };
         assert!(next.await.is_ok(), "there is no timeout between frames");
-        // Damage the length field.
-        bytes[1] ^= 1;
+        bytes.truncate(HEAD_BYTES + 1);
         send(&mut far, &bytes).await.expect("it is read");
         let error = frames
             .next::<LogId>()
@@ -280,7 +315,8 @@ mod tests {
             let mut bytes = intact.clone();
             bytes[at] ^= 0x40;
             let found = Frames::new(&bytes[..]).next::<LogId>().await;
-            assert!(found.is_err(), "byte {at}: {found:?}");
+            let error = found.expect_err("the frame is damaged");
+            assert_eq!(error.kind(), io::ErrorKind::InvalidData, "byte {at}");
         }
         let torn = Frames::new(&intact[..intact.len() - 1])
             .next::<LogId>()

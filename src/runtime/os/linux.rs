@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use rustix::fs::{Advice, AtFlags, CWD, StatxAttributes, StatxFlags, fadvise, statx};
@@ -192,11 +192,6 @@ pub(crate) fn abstract_socket(name: &str) -> io::Result<SocketAddr> {
 /// which the real one may exceed.
 pub fn socket_path(dir: &File, _dir_path: &Path, name: &str) -> io::Result<PathBuf> {
     Ok(format!("/proc/self/fd/{}/{name}", dir.as_raw_fd()).into())
-}
-
-/// Makes a TCP connection fail if the other side acknowledges no sent bytes for `timeout`.
-pub fn set_ack_timeout(socket: &impl AsFd, timeout: Duration) -> io::Result<()> {
-    SockRef::from(socket).set_tcp_user_timeout(Some(timeout))
 }
 
 /// Limits the bytes that the kernel buffers for a TCP connection before it can send them.

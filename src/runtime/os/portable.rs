@@ -7,7 +7,6 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use std::{env, fs, io};
 
 use rustix::process::Pid;
@@ -150,11 +149,6 @@ pub fn socket_path(_dir: &File, dir_path: &Path, name: &str) -> io::Result<PathB
         return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
     }
     Ok(path)
-}
-
-/// A dead connection is noticed later, by the timeout of a call or of the kernel.
-pub fn set_ack_timeout(_socket: &impl AsFd, _timeout: Duration) -> io::Result<()> {
-    Ok(())
 }
 
 /// This also limits the bytes in flight, so a distant client reads more slowly.
