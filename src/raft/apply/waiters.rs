@@ -49,6 +49,17 @@ impl Waiters {
         }
     }
 
+    /// Returns true if a caller still waits for a proposal of `batch`.
+    pub(crate) fn is_awaited(&self, batch: &Batch) -> bool {
+        let parked = self.parked.lock();
+        let mut ids = batch.proposals().iter().map(entry::proposal_id);
+        ids.any(|id| {
+            parked
+                .get(&id)
+                .is_some_and(|entry| !entry.waiter.is_closed())
+        })
+    }
+
     /// Removes the waiter of the proposal, if it has one on this member.
     pub(crate) fn take(&self, proposal: &kvpb::Proposal) -> Option<Waiter> {
         self.take_if(proposal, |_| true)

@@ -65,6 +65,7 @@ use super::log::entry::Types;
 use super::options::{Environment, Options};
 use super::peers::Peers;
 use super::peers::link::{Introducer, Links};
+use super::propose::forward::{Arrived, Forwarder};
 use super::propose::request::Requests;
 use super::propose::{Forwarded, MAX_FORWARDED, Pending, Proposer};
 use super::role::Role;
@@ -102,6 +103,7 @@ struct Inner {
 
     requests: Requests,
     max_request_bytes: usize,
+    arrived_forwards: Mutex<Arrived>,
     // The senders of the queues that this member's background tasks read.
     proposals: mpsc::UnboundedSender<Pending>,
     forwarded: mpsc::Sender<Forwarded>,
@@ -292,6 +294,7 @@ impl Node {
             },
             last_quorum: LastQuorum::default(),
             max_request_bytes: options.max_request_bytes,
+            arrived_forwards: Mutex::default(),
             proposals: send_proposals,
             forwarded: send_forwarded,
             reads: send_reads,
@@ -318,7 +321,11 @@ impl Node {
             waiters: components.applier.waiters.clone(),
             terms: inner.state.term.subscribe(),
             role: inner.role.clone(),
-            links: inner.links.clone(),
+            forwarder: Forwarder::new(
+                inner.links.clone(),
+                inner.role.clone(),
+                components.applier.waiters.clone(),
+            ),
             clock: inner.clock.clone(),
             queue: proposals,
             forwarded,

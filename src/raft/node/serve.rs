@@ -545,6 +545,10 @@ impl<L: LeaseService> Connection<L> {
             return Err(damaged(io::ErrorKind::InvalidData.into()));
         }
 
+        if self.node.0.arrived_forwards.lock().is_duplicate(&forward) {
+            return Ok(refuse("these proposals have arrived before"));
+        }
+
         let mut proposals = read.proposals;
         let no_space = self.node.lacks_space();
         if no_space {

@@ -5,10 +5,12 @@
 //!
 //! A proposal is applied at most once, even if leaders or connections fail. Each entry is addressed to the leader of
 //! one term. Once an entry of a later term is applied here, the unapplied proposals of the earlier term can never be
-//! applied. A proposal is repeated only then, or if the leader certainly did not append it.
+//! applied. A proposal is repeated only then, or if the leader certainly did not append it. A request that is sent
+//! again after a lost connection is no repetition, because the leader recognizes it: see [`forward`].
 //!
 //! While this member leads, its own proposals and those forwarded by other members share the same entries.
 
+pub(crate) mod forward;
 pub(crate) mod request;
 #[cfg(test)]
 mod tests;
@@ -21,7 +23,6 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use kv_api::error::ApiError;
 use kv_api::kvpb;
 use kv_overload::{BUDGET, Charge, FairQueue};
 use kv_runtime::clock::Clock;
@@ -37,13 +38,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::forward::Forwarder;
 use self::window::{Sent, Window};
 use crate::apply::applier::Adapter;
 use crate::apply::waiters::{Waiter, Waiters};
 use crate::log::entry::{Batch, Types};
 use crate::log::{Log, entry};
-use crate::peers::link::{Answer, Ask, Links};
-use crate::peers::wire::Lane;
 use crate::role::{Role, Route};
 
 /// How long proposing pauses after the leader has rejected an entry, or while the log's disk is behind. A leader change
@@ -64,7 +64,7 @@ pub(crate) struct Proposer {
     /// The term of the last applied entry.
     pub(crate) terms: watch::Receiver<u64>,
     pub(crate) role: Arc<Role>,
-    pub(crate) links: Arc<Links>,
+    pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) clock: Arc<dyn Clock>,
     /// Unbounded, because its proposals are charged to the memory budget.
     pub(crate) queue: mpsc::UnboundedReceiver<Pending>,
@@ -177,7 +177,8 @@ impl Proposer {
         self.waiters.add(&batch, waiters, term);
         let is_refused = if let Route::To { leader, .. } = to {
             debug_assert!(taken.is_empty(), "forwarded twice");
-            self.forward(leader, term, &batch).left_future()
+            let forwarder = self.forwarder.clone();
+            forwarder.forward(leader, term, batch.clone()).left_future()
         } else {
             self.submit(term, batch.clone(), taken).await.right_future()
         };
@@ -212,45 +213,6 @@ impl Proposer {
             }
             is_refused
         })
-    }
-
-    /// Forwards a batch to the remote leader. The returned future yields true if the batch was certainly not appended.
-    fn forward(&self, leader: u64, term: u64, batch: &Batch) -> impl Future<Output = bool> + use<> {
-        let ask = Ask::Forward(kvpb::Forward {
-            term,
-            entry: batch.encoded().clone(),
-        });
-        // Send the proposals on the connection for appends. A follower has no other use for it, because it sends no
-        // entries to the leader.
-        let link = self.links.to(leader, Lane::Append);
-        let mut leadership = self.role.view.subscribe();
-        let batch = batch.clone();
-        let waiters = self.waiters.clone();
-
-        async move {
-            let answer = tokio::select! {
-                answer = link.ask(ask) => answer,
-                // Stop waiting when a new term begins. Lost proposals are requeued when an entry of that term is
-                // applied.
-                _ = leadership.wait_for(|now| now.term > term) => return false,
-            };
-
-            if matches!(&answer, Ok(Answer::Forwarded(done)) if done.no_space) {
-                let proposals = batch.proposals().iter();
-                let rejected = proposals.filter(|proposal| command::needs_space(proposal));
-                for waiter in rejected.filter_map(|proposal| waiters.take_refused(proposal, term)) {
-                    waiter.send(Err(ApiError::NoSpace.into())).ok();
-                }
-            }
-
-            match answer {
-                Ok(Answer::Forwarded(done)) => !done.taken,
-                Err(error) if !error.sent => true,
-                // The entry may be in the log, even if the leader has stopped. If it is not, its proposals are requeued
-                // in the next term.
-                Ok(_) | Err(_) => false,
-            }
-        }
     }
 }
 

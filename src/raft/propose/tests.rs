@@ -1,6 +1,6 @@
 //! Tests of the queue of proposals, and of their waiters.
 
-use kv_api::error::Error;
+use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use kv_api::kvpb::internal_raft_request::Command;

@@ -161,6 +161,7 @@ async fn entry_of_a_higher_level_reaches_no_log() {
     assert_refused(Ask::Forward(kvpb::Forward {
         term: last.term,
         entry: entry.clone(),
+        ..Default::default()
     }))
     .await;
     assert_refused(append(last.term - 1)).await;
