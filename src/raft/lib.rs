@@ -46,7 +46,7 @@ pub use fatal::Fatal;
 pub use identity::Identity;
 pub use initial::{InitialCluster, InitialFlags, InitialState};
 pub use log::entry::check_level;
-pub use node::{LeaseService, LogJoin, Node, Stall, Stalls, Status};
+pub use node::{Blocked, LeaseService, LogJoin, Node, Stall, Stalls, Status};
 pub use options::{Environment, MembershipRules, Options};
 pub use peers::Peers;
 pub use peers::wire::{Connect, Lane, Wire};

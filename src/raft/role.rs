@@ -2,6 +2,8 @@
 //!
 //! This view routes requests and answers health checks. It proves nothing: only a quorum round does (`node/reads.rs`).
 
+use std::sync::atomic::AtomicBool;
+
 use kv_base::Uptime;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -55,6 +57,8 @@ pub(crate) struct Role {
     pub(crate) view: watch::Sender<Leadership>,
     /// The sender and the time of the last message from a leader.
     pub(crate) contact: Mutex<Option<(u64, Uptime)>>,
+    /// True while this member lets the others campaign first: see `node/step_aside.rs`.
+    pub(crate) abstains: AtomicBool,
 }
 
 impl Role {
@@ -65,6 +69,7 @@ impl Role {
                 ..Leadership::default()
             }),
             contact: Mutex::default(),
+            abstains: AtomicBool::new(false),
         }
     }
 }

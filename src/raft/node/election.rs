@@ -13,10 +13,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kv_api::error::{ApiError, Error, Unlisted};
-use kv_api::kvpb::{LogId, Ping};
+use kv_api::kvpb::{LogId, Ping, Pong};
 use kv_base::Uptime;
 use kv_text as text;
 use openraft::ServerState;
@@ -134,6 +135,10 @@ impl Node {
     /// `campaigned` is the time of the last attempt. Attempts are half an election timeout apart, or a whole timeout if
     /// this member is already a candidate.
     pub(crate) async fn campaign(&self, campaigned: &mut Option<Uptime>) {
+        if self.0.role.abstains.load(Ordering::Relaxed) {
+            return;
+        }
+
         let now = self.clock().uptime();
         let election = self.timing().election;
 
@@ -165,8 +170,21 @@ impl Node {
         let silent_leader = contact.map(|(id, _)| id);
         reachable.retain(|(id, _)| voters.contains(id) && Some(*id) != silent_leader);
 
+        // Do not wait for a voter that will not campaign. While a cluster starts, a voter's report of whom it reaches is
+        // outdated too quickly, and two members would campaign at once.
+        let stays_out = |pong: &Pong| {
+            let reached = voters
+                .iter()
+                .filter(|id| **id == own || pong.reached.contains(id));
+            let is_isolated = (reached.count() + 1) * 2 <= voters.len();
+            pong.abstains || (is_isolated && silent_leader.is_some())
+        };
+        let mut rivals = reachable
+            .iter()
+            .filter(|(id, _)| !self.peers().reports(*id, stays_out));
+
         let mine = rank(own, self.log_end());
-        let ranks_first = reachable.iter().all(|(id, last)| rank(*id, *last) < mine);
+        let ranks_first = rivals.all(|(id, last)| rank(*id, *last) < mine);
         let votes_with_others = voters.len() > 1 && voters.contains(&own);
         let reaches_majority = (reachable.len() + 1) * 2 > voters.len();
         if votes_with_others && ranks_first && reaches_majority {

@@ -3,6 +3,7 @@
 //! `calls` has proposals and reads, and `view` has the accessors. The other files have one concern each: a part
 //! with its own state, or a background task.
 
+mod blocked;
 mod calls;
 mod components;
 mod election;
@@ -15,6 +16,7 @@ mod reads;
 mod serve;
 mod space;
 mod stalls;
+mod step_aside;
 mod view;
 
 use std::sync::Arc;
@@ -41,6 +43,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
+pub use self::blocked::Blocked;
 use self::components::{Components, cannot_start};
 use self::members::MemberChanges;
 use self::purger::Purger;

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 use super::Node;
+use super::step_aside::StepAside;
 use crate::apply::hashes;
 use crate::peers::link::{Answer, Ask, LinkError};
 use crate::peers::wire::Lane;
@@ -33,6 +34,7 @@ impl Node {
     pub(crate) async fn watch_peers(self) {
         let mut next = Instant::now();
         let mut campaigned = None;
+        let mut step_aside = StepAside::default();
         // The term in which the last round of pings saw a leader.
         let mut led_in = None;
         let mut views = self.leadership();
@@ -45,7 +47,7 @@ impl Node {
                 Some((id, answer, took)) = answers.next() => {
                     asked.remove(&id);
                     self.handle_ping_result(id, answer, took);
-                    if !self.peers().is_active(id) {
+                    if !self.peers().is_active(id) || self.peers().has_fault(id) {
                         next = next.min(Instant::now() + RETRY_INTERVAL);
                     }
                 }
@@ -64,7 +66,8 @@ impl Node {
                     }
 
                     let is_removed = self.cluster().is_removed(self.identity().member_id);
-                    let is_steady = led && !is_removed;
+                    let is_paused = step_aside.check(&self);
+                    let is_steady = led && !is_removed && !is_paused;
                     next = Instant::now() + if is_steady { INTERVAL } else { LEADERLESS_INTERVAL };
                     if !led && !self.stalls().is_slow() {
                         self.campaign(&mut campaigned).await;
@@ -152,13 +155,7 @@ impl Node {
             return;
         };
 
-        let cluster = self.cluster();
-        let name = |id: &u64| match cluster.member(*id) {
-            Some(member) => format!("{id:x} ({})", member.peer_urls.join(",")),
-            None => format!("{id:x}"),
-        };
-        let members: Vec<String> = foreign.iter().map(name).collect();
-
+        let members: Vec<String> = foreign.iter().map(|id| self.describe(*id)).collect();
         if self.has_leader() {
             return warn!(
                 "foreign-members" = ?raw(members),
@@ -176,6 +173,14 @@ impl Node {
              --force-new-cluster. If they do, stop this member, empty its data directory, and start it with \
              --initial-cluster-state=existing"
         );
+    }
+
+    /// Returns the ID and the peer URLs of a member, for the log.
+    pub(super) fn describe(&self, id: u64) -> String {
+        match self.cluster().member(id) {
+            Some(member) => format!("{id:x} ({})", member.peer_urls.join(",")),
+            None => format!("{id:x}"),
+        }
     }
 
     fn handle_ping_result(&self, id: u64, answer: Result<Answer, LinkError>, took: Duration) {
@@ -199,8 +204,8 @@ impl Node {
 
         match answer {
             Ok(Answer::Pong(pong)) => {
-                active.set(1);
                 self.handle_pong(id, &pong, took);
+                active.set(i64::from(!self.peers().has_fault(id)));
             }
             other => {
                 active.set(0);
@@ -238,15 +243,38 @@ impl Node {
                 "remote-peer-id" = peer,
                 "established TCP streaming connection with remote peer"
             );
-
-            // The member is reachable again, so end openraft's retry backoff for it.
-            let raft = self.raft().clone();
-            self.tasks().spawn_consensus("reset backoff", async move {
-                raft.trigger().reset_backoff([id]).await.ok();
-            });
+            self.reset_backoff(vec![id]);
         }
 
+        self.check_links(id, pong);
         self.compare_hashes(&pong.marks);
+    }
+
+    /// Ends openraft's pause before it retries these members.
+    pub(super) fn reset_backoff(&self, ids: Vec<u64>) {
+        let raft = self.raft().clone();
+        self.tasks().spawn_consensus("reset backoff", async move {
+            raft.trigger().reset_backoff(ids).await.ok();
+        });
+    }
+
+    /// Records whether other messages get through to a member that has answered a ping, and logs each change.
+    fn check_links(&self, id: u64, pong: &Pong) {
+        let starved = pong.starved.then(|| "it receives no entries".to_string());
+        let fault = self.links().fault(id).or(starved);
+        if !self.peers().set_fault(id, fault.is_some()) {
+            return;
+        }
+
+        let peer = self.describe(id);
+        match fault {
+            Some(error) => warn!(
+                peer,
+                error,
+                "a member answers pings, but other messages do not reach it; check the firewall and the MTU, or run `kv doctor`"
+            ),
+            None => info!(peer, "the links to a member work again"),
+        }
     }
 
     /// Records that a member has rejected a ping or has not responded, and logs etcd's warnings.

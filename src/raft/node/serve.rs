@@ -32,7 +32,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::{Node, stalls};
+use super::{Blocked, Node, stalls};
 use crate::apply::snapshot;
 use crate::apply::snapshot::Content;
 use crate::log::entry;
@@ -178,6 +178,9 @@ impl Node {
             },
             last: self.log_end(),
             unanswered: self.links().fault(from).is_some(),
+            starved: self.blocked() == Some(Blocked::Entries { leader: from }),
+            reached: self.peers().active().iter().map(|(id, _)| *id).collect(),
+            abstains: self.0.role.abstains.load(Ordering::Relaxed),
             disk_low: self.is_disk_low(),
             // A slow member reports it before it counts as stalled, so that a leader with the same delay stays.
             unfit: self.stalls().is_slow() || stalls::unfit_reason(self).is_some(),

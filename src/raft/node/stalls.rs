@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use super::Node;
+use super::blocked::{self, Blocked};
 use super::election::MAX_LAG_ENTRIES;
 
 /// The interval between two checks. Waiting time is counted in checks, so that a pause of the whole process does not
@@ -36,9 +37,6 @@ const COMPUTING_TIME: Duration = Duration::from_millis(30);
 /// A flush of the tables may take this many times longer than other work before it counts as stalled. A flush
 /// is large, and no request waits for it.
 const FLUSH_FACTOR: u32 = 6;
-
-/// A leader hands over once it has had no quorum for this many election timeouts.
-const CUT_OFF_ELECTIONS: u32 = 4;
 
 /// The kind of work that is stalled. If several are, the one listed first is the most likely cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,6 +55,7 @@ pub enum Stall {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
     pub(crate) stall: Option<Stall>,
+    pub(crate) blocked: Option<Blocked>,
     /// True if some work has made no progress for half of the time after which it counts as stalled. Applying a long
     /// entry causes this on all members at once.
     pub(crate) is_slow: bool,
@@ -68,13 +67,13 @@ pub(crate) struct Progress {
 
 /// Counts for how long one kind of work has waited without progress.
 #[derive(Default)]
-struct Wait {
+pub(super) struct Wait {
     position: u64,
     time: Duration,
 }
 
 impl Wait {
-    fn check(&mut self, is_waiting: bool, position: u64) -> Duration {
+    pub(super) fn check(&mut self, is_waiting: bool, position: u64) -> Duration {
         self.time = if is_waiting && position == self.position {
             self.time + CHECK_INTERVAL
         } else {
@@ -120,6 +119,7 @@ struct Watchdog {
     apply: Wait,
     stuck: Wait,
     flush: Wait,
+    links: blocked::Waits,
     /// One empty task for each monitored thread. If a task has not finished by the next stall check, its thread has
     /// made no progress.
     probes: Vec<Task>,
@@ -168,6 +168,7 @@ impl Watchdog {
         Progress {
             is_stuck: stuck >= STALLED_AFTER_ELECTIONS * node.timing().election,
             stall: waits.iter().find(|wait| wait.1 >= limit).map(|wait| wait.0),
+            blocked: self.links.check(node),
             is_slow: is_delayed || computes_long,
             computed,
         }
@@ -195,6 +196,13 @@ impl Stalls {
                 "{stall}; check its disks. Clients should use the other members until it continues"
             ),
             None => info!("this member makes progress again"),
+        }
+        match now.blocked {
+            blocked if blocked == before.blocked => {}
+            Some(blocked) => {
+                error!("{blocked}; check the firewall and the MTU between them, or run `kv doctor`")
+            }
+            None => info!("this member no longer waits for another one"),
         }
     }
 
@@ -265,31 +273,21 @@ pub(super) fn unfit_reason(node: &Node) -> Option<&'static str> {
     }
 }
 
-/// Transfers the leadership to a fit voter whenever this member is unfit, or cut off.
+/// Transfers the leadership to a fit voter whenever this member is unfit.
 pub(super) async fn transfer_when_unfit(node: Node) {
     let mut transferred: Option<Uptime> = None;
-    let mut silence = Wait::default();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let view = node.view();
-        let silence = silence.check(view.leads && !view.is_live, view.term);
 
         // Pause between transfers, because the successor may have the same problem. A stall needs no pause:
         // `is_prepared` rejects a stalled successor.
         let now = node.clock().uptime();
         let is_recent = |last| now.saturating_sub(last) < 2 * node.timing().request();
         let pauses = transferred.is_some_and(is_recent) && node.stall().is_none();
-        if pauses || !view.leads {
+        if pauses || !node.leads() {
             continue;
         }
-
-        // Followers that still get the heartbeats of such a leader elect no other.
-        let is_cut_off = silence >= CUT_OFF_ELECTIONS * node.timing().election
-            || node
-                .peers()
-                .is_unreachable_for_majority(node.raft().voter_ids().collect());
-        let cut_off = is_cut_off.then_some("most members cannot reach this leader");
-        let Some(reason) = unfit_reason(&node).or(cut_off) else {
+        let Some(reason) = unfit_reason(&node) else {
             continue;
         };
 

@@ -18,7 +18,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 
-use super::{Node, Stall, Stalls};
+use super::{Blocked, Node, Stall, Stalls};
 use crate::apply::applier::{Adapter, OverQuota};
 use crate::apply::{Applied, State};
 use crate::config::Timing;
@@ -179,7 +179,8 @@ impl Node {
     /// Like [`Node::has_leader`], but false if the cluster can commit writes that this member does not apply. Clients that
     /// require a leader then change to another member.
     pub fn follows_leader(&self) -> bool {
-        let is_stuck = self.stall().is_some();
+        let lacks_entries = matches!(self.blocked(), Some(Blocked::Entries { .. }));
+        let is_stuck = self.stall().is_some() || lacks_entries;
         self.has_leader() && (!is_stuck || self.is_leader())
     }
 
@@ -196,6 +197,11 @@ impl Node {
     /// Returns the kind of work that has made no progress for several seconds, if any.
     pub fn stall(&self) -> Option<Stall> {
         self.0.stalls.progress.borrow().stall
+    }
+
+    /// Returns the kind of work that has not got through between this member and another one for several seconds, if any.
+    pub fn blocked(&self) -> Option<Blocked> {
+        self.0.stalls.progress.borrow().blocked
     }
 
     /// Returns true while the log waits for a disk that hangs.

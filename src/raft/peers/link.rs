@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -148,6 +149,8 @@ pub(crate) struct Links {
     /// The link for each member and [`Lane`]. All callers share these links.
     links: Mutex<HashMap<(u64, Lane), Link>>,
     pub(crate) appends: Appends,
+    /// No heartbeats or entries of this term are sent: see `node/step_aside.rs`. 0 if there is no pause.
+    pub(crate) paused_term: AtomicU64,
     pub(crate) followed: Arc<Followed>,
     tasks: Tasks,
 }
@@ -167,6 +170,7 @@ impl Links {
             timeout,
             links: Mutex::default(),
             appends: Appends::default(),
+            paused_term: AtomicU64::new(0),
             followed: Arc::default(),
             tasks,
         }

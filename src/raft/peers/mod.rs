@@ -44,6 +44,10 @@ struct Peer {
     active_since: Option<Uptime>,
     /// The last response to a ping; the default if there was none.
     pong: Pong,
+    /// When that response arrived.
+    answered: Option<Uptime>,
+    /// True if, at that time, other messages to the peer did not get through.
+    has_fault: bool,
     /// The number of open connections from the peer.
     connections: usize,
     /// The number of consecutive pings to the peer that have failed.
@@ -61,6 +65,7 @@ impl Peers {
         let mut peers = self.known.lock();
         let peer = peers.entry(id).or_default();
         peer.pong.clone_from(pong);
+        peer.answered = Some(now);
         peer.missed = 0;
         peer.inactive_since = None;
         peer.silent_since = None;
@@ -139,7 +144,7 @@ impl Peers {
 
     /// Returns true if the member responds to pings, and reports nothing that would delay new entries.
     pub(super) fn is_fit(&self, id: u64) -> bool {
-        self.is(id, |peer| peer.active_since.is_some() && !peer.pong.unfit)
+        self.reports(id, |pong| !pong.unfit)
     }
 
     /// Returns true if at least the last two pings failed. A single failure has many harmless causes.
@@ -154,13 +159,28 @@ impl Peers {
         since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
 
-    /// Returns true if a majority of the voters responds, but reports that its own pings to this member fail.
-    pub(super) fn is_unreachable_for_majority(&self, voters: Vec<u64>) -> bool {
-        let peers = self.known.lock();
-        let count = voters.len();
-        let without = voters.into_iter().filter_map(|id| peers.get(&id));
-        let without = without.filter(|peer| peer.active_since.is_some() && peer.pong.unanswered);
-        without.count() > count / 2
+    /// Returns true if the last ping to the member succeeded, and `fact` holds for its response.
+    pub(super) fn reports(&self, id: u64, fact: impl FnOnce(&Pong) -> bool) -> bool {
+        self.is(id, |peer| peer.active_since.is_some() && fact(&peer.pong))
+    }
+
+    pub(super) fn has_answered_within(&self, id: u64, limit: Duration, now: Uptime) -> bool {
+        self.is(id, |peer| {
+            peer.answered
+                .is_some_and(|at| now.saturating_sub(at) < limit)
+        })
+    }
+
+    /// Returns true if the member has answered a ping, but other messages to it do not get through.
+    pub(super) fn has_fault(&self, id: u64) -> bool {
+        self.is(id, |peer| peer.has_fault)
+    }
+
+    /// Sets the result of [`Peers::has_fault`]. Returns true if it has changed.
+    pub(super) fn set_fault(&self, id: u64, has_fault: bool) -> bool {
+        let mut peers = self.known.lock();
+        let peer = peers.entry(id).or_default();
+        std::mem::replace(&mut peer.has_fault, has_fault) != has_fault
     }
 
     /// Returns true if all pings to the member have succeeded for [`SETTLED_AFTER`].

@@ -121,10 +121,14 @@ impl Client {
         let term = request.vote.leader_id().term();
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id);
-        links.appends.sent.fetch_add(1, Ordering::Relaxed);
-        let answer = self.link.ask(Ask::Append(append));
+        let is_paused = links.paused_term.load(Ordering::Relaxed) == term;
+        let answer = (!is_paused).then(|| {
+            links.appends.sent.fetch_add(1, Ordering::Relaxed);
+            self.link.ask(Ask::Append(append))
+        });
 
         async move {
+            let answer = answer.ok_or_else(|| self.failed("this leader steps aside"))?;
             let answer = answer.await.map_err(|error| unreachable(&error))?;
             let result = match &answer {
                 Answer::Appended(appended) => {

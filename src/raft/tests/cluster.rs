@@ -134,7 +134,7 @@ async fn stopped_leader_is_replaced_before_the_election_timeout() {
 }
 
 #[tokio::test]
-async fn unreachable_leader_transfers_leadership() {
+async fn unreachable_leader_is_replaced() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found_with(&scratch, 3, long_election_timeout).await;
     let unanswered = nodes.remove(leader(&nodes).await);

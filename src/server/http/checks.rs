@@ -129,6 +129,10 @@ async fn check(member: &Member, kind: &str, name: &str) -> Result<(), String> {
         }
         "linearizable_read" => {
             check_progress(member, false).map_err(|stall| stall.to_string())?;
+            if let Some(blocked) = member.node.blocked() {
+                return Err(blocked.to_string());
+            }
+
             let read = member.node.read_index().await;
             read.map_err(|error| error.to_string())
         }
@@ -194,6 +198,10 @@ async fn unhealthy_reason(member: Option<&Member>, query: &str) -> Option<String
         warn!("serving /health false; no leader");
         return Some("RAFT NO LEADER".to_string());
     };
+    if let Some(blocked) = member.node.blocked() {
+        warn!(error = %blocked, "serving /health false; a link to another member is broken");
+        return Some(format!("BLOCKED:{blocked}"));
+    }
     if !member.node.has_vote(member.identity().member_id) && !member.node.is_learner() {
         warn!("serving /health false; this member has no vote yet");
         return Some("NO VOTE".to_string());
