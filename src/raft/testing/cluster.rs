@@ -287,9 +287,19 @@ impl<M: TestMember> Net<M> {
     }
 
     pub async fn start_on(&self, disk: Arc<dyn Disk>, options: Options) -> M {
+        self.start_with(disk, Arc::new(self.clone()), options).await
+    }
+
+    /// Starts a member that opens its connections through `connect`.
+    pub async fn start_with(
+        &self,
+        disk: Arc<dyn Disk>,
+        connect: Arc<dyn Connect>,
+        options: Options,
+    ) -> M {
         let (mut environment, _) = environment();
         environment.disk = disk;
-        environment.connect = Arc::new(self.clone());
+        environment.connect = connect;
         if SimScheduler::current().is_some() {
             environment.clock = Arc::new(PausedClock(Instant::now()));
         } else {

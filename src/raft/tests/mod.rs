@@ -9,6 +9,7 @@ mod join_flag;
 mod joining;
 mod leadership;
 mod levels;
+mod links;
 mod protocol;
 mod restarts;
 mod restore;

@@ -1,0 +1,355 @@
+//! Networks that half work. The faults stay, and the time is simulated.
+
+use kv_runtime::blocking::SimScheduler;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// What happens to bytes on their way.
+#[derive(Clone, Copy, PartialEq)]
+enum Fate {
+    Arrive,
+    Delay(Duration),
+    /// They, and all bytes behind them, wait until the rule changes.
+    Hang,
+    Reset,
+}
+
+/// Bytes between two members. No bytes stand for the opening of a connection.
+#[derive(Clone, Copy)]
+struct Packet {
+    from: u64,
+    to: u64,
+    lane: Lane,
+    is_response: bool,
+    bytes: usize,
+}
+
+impl Packet {
+    fn touches(&self, id: u64) -> bool {
+        self.from == id || self.to == id
+    }
+}
+
+type Rule = Box<dyn FnMut(Packet) -> Option<Fate> + Send>;
+
+#[derive(Clone, Default)]
+struct Router {
+    net: Net,
+    rule: Arc<Mutex<Option<Rule>>>,
+}
+
+impl Router {
+    fn set(&self, rule: impl FnMut(Packet) -> Option<Fate> + Send + 'static) {
+        *self.rule.lock() = Some(Box::new(rule));
+    }
+
+    async fn route(&self, packet: Packet) -> io::Result<()> {
+        loop {
+            let fate = self.rule.lock().as_mut().and_then(|rule| rule(packet));
+            match fate.unwrap_or(Fate::Arrive) {
+                Fate::Arrive => return Ok(()),
+                Fate::Delay(delay) => return inject_delay_async(delay).map(Ok).await,
+                Fate::Hang => inject_delay_async(SECOND / 5).await,
+                Fate::Reset => return Err(io::ErrorKind::ConnectionReset.into()),
+            }
+        }
+    }
+
+    async fn copy(
+        &self,
+        way: Packet,
+        mut read: impl AsyncRead + Unpin,
+        mut write: impl AsyncWrite + Unpin,
+    ) -> io::Result<()> {
+        let mut buffer = vec![0; 16 << 10];
+        while let bytes @ 1.. = read.read(&mut buffer).await? {
+            self.route(Packet { bytes, ..way }).await?;
+            write.write_all(&buffer[..bytes]).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Connect for Router {
+    fn learn(&self, _: u64, _: &[String]) {}
+
+    fn open(
+        &self,
+        own: Identity,
+        to: u64,
+        lane: Lane,
+    ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
+        let router = self.clone();
+        let from = own.member_id;
+        let there = Packet {
+            from,
+            to,
+            lane,
+            is_response: false,
+            bytes: 0,
+        };
+        let back = Packet {
+            from: to,
+            to: from,
+            is_response: true,
+            ..there
+        };
+
+        Box::pin(async move {
+            router.route(there).await?;
+            let (responses, to_receiver) = tokio::io::split(router.net.open(own, to, lane).await?);
+            let (near, far) = tokio::io::duplex(1 << 16);
+            let (requests, to_sender) = tokio::io::split(far);
+            tokio::spawn(async move {
+                tokio::select! {
+                    _ = router.copy(there, requests, to_receiver) => {}
+                    _ = router.copy(back, responses, to_sender) => {}
+                }
+            });
+            Ok(Box::new(near) as Box<dyn Wire>)
+        })
+    }
+}
+
+/// Runs `test` with the leader and the followers. The followers were restarted, so they have taken part in no election.
+async fn with_members(count: usize, test: impl AsyncFnOnce(&Router, &Node, &[Node])) {
+    SimScheduler::set(Some(SimScheduler::new(|| Duration::ZERO)));
+    let scratch = Scratch::new();
+    let router = Router::default();
+    let start = async |index: usize| {
+        let mut options = founder(&scratch, index + 1, count);
+        options.timing = Timing::default();
+        router
+            .net
+            .start_with(Arc::new(RealDisk), Arc::new(router.clone()), options)
+            .await
+    };
+
+    let mut nodes = Vec::new();
+    for index in 0..count {
+        nodes.push(start(index).await);
+    }
+    let leads = leader(&nodes).await;
+    for index in (0..count).filter(|index| *index != leads) {
+        router.net.stop(nodes.remove(index)).await;
+        nodes.insert(index, start(index).await);
+        put_at(&nodes[index], "first", "").await;
+    }
+    inject_delay_async(SECOND).await;
+
+    nodes.swap(0, leads);
+    test(&router, &nodes[0], &nodes[1..]).await;
+    for node in nodes {
+        router.net.stop(node).await;
+    }
+}
+
+fn id(node: &Node) -> u64 {
+    node.identity().member_id
+}
+
+/// Starts a put of `bytes` each 100 ms, and returns the time until one has succeeded.
+async fn outage(node: &Node, bytes: usize) -> Duration {
+    let start = tokio::time::Instant::now();
+    let attempts = (0..300).map(|number| {
+        Box::pin(async move {
+            inject_delay_async(number * SECOND / 10).await;
+            node.propose(put("k", &"v".repeat(bytes)), Caller::default())
+                .await
+        })
+    });
+    let written = futures_util::future::select_ok(attempts).await;
+    assert!(written.is_ok(), "no put has succeeded");
+    start.elapsed()
+}
+
+fn lose_large_packets(router: &Router, node: &Node) {
+    let id = id(node);
+    router.set(move |packet| (packet.touches(id) && packet.bytes > 1400).then_some(Fate::Hang));
+}
+
+#[tokio::test(start_paused = true)]
+async fn followers_elect_a_leader_without_new_connections() {
+    with_members(3, async |router, leader, followers| {
+        let gone = id(leader);
+        router
+            .set(move |packet| (packet.bytes == 0 || packet.touches(gone)).then_some(Fate::Reset));
+
+        let took = outage(&followers[0], 1).await;
+        assert!(took < 3 * SECOND, "{took:?}");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_survives_an_interruption_without_new_connections() {
+    with_members(3, async |router, leader, followers| {
+        router.set(|_| Some(Fate::Hang));
+        inject_delay_async(10 * SECOND).await;
+        router.set(|packet| (packet.bytes == 0).then_some(Fate::Reset));
+
+        for node in followers.iter().chain([leader]) {
+            put_at(node, "k", "v").await;
+            node.read_index().await.expect("the old connections work");
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_that_cannot_send_one_large_entry_is_replaced() {
+    with_members(3, async |router, leader, followers| {
+        lose_large_packets(router, leader);
+        let large = leader.propose(put("k", &"v".repeat(3000)), Caller::default());
+        let later = inject_delay_async(SECOND).then(|()| outage(&followers[0], 1));
+
+        let (_, took) = tokio::join!(large, later);
+        assert!(took < 9 * SECOND, "{took:?}");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_that_receives_no_large_writes_is_replaced() {
+    with_members(3, async |router, leader, followers| {
+        lose_large_packets(router, leader);
+
+        let took = join_all(followers.iter().map(|node| outage(node, 3000))).await;
+        assert!(took.iter().all(|took| *took < 10 * SECOND), "{took:?}");
+    })
+    .await;
+}
+
+/// The first successor has the longest log, but is on the same side as the leader.
+#[tokio::test(start_paused = true)]
+async fn larger_site_takes_over_if_large_packets_vanish_between_two_sites() {
+    with_members(5, async |router, leader, followers| {
+        let site = [id(leader), id(&followers[0])];
+        router.set(move |packet| {
+            let crosses = site.contains(&packet.from) != site.contains(&packet.to);
+            (crosses && packet.bytes > 1400).then_some(Fate::Hang)
+        });
+        let large = leader.propose(put("k", &"v".repeat(3000)), Caller::default());
+
+        let (_, took) = tokio::join!(large, outage(&followers[1], 3000));
+        assert!(took < 20 * SECOND, "{took:?}");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_that_gets_no_entries_is_unhealthy_until_it_does() {
+    with_members(3, async |router, leader, followers| {
+        let term = leader.term();
+        let follower = &followers[0];
+        lose_large_packets(router, follower);
+        put_at(leader, "k", &"v".repeat(3000)).await;
+
+        inject_delay_async(7 * SECOND).await;
+        for _ in 0..20 {
+            assert_eq!(
+                follower.blocked(),
+                Some(Blocked::Entries { leader: id(leader) })
+            );
+            assert!(!follower.follows_leader());
+            inject_delay_async(SECOND).await;
+        }
+
+        router.set(|_| None);
+        until("it follows", || follower.follows_leader()).await;
+        assert_eq!((leader.term(), leader.blocked()), (term, None));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_that_reaches_one_of_four_followers_is_replaced() {
+    with_members(5, async |router, _, followers| {
+        let centre = followers.iter().max_by_key(|node| id(node)).expect("four");
+        let centre_id = id(centre);
+        router.set(move |packet| (!packet.touches(centre_id)).then_some(Fate::Hang));
+
+        let took = outage(centre, 1).await;
+        assert!(took < SECOND * 5 / 2, "{took:?}");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn brief_refusals_of_the_leaders_port_cause_no_election() {
+    with_members(3, async |router, leader, _| {
+        let term = leader.term();
+        let port = id(leader);
+        for _ in 0..5 {
+            router.set(move |packet| {
+                (packet.to == port && !packet.is_response).then_some(Fate::Reset)
+            });
+            inject_delay_async(SECOND).await;
+            router.set(|_| None);
+            inject_delay_async(SECOND).await;
+        }
+
+        put_at(leader, "k", "v").await;
+        assert_eq!(leader.term(), term);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_entry_on_thin_links_causes_no_election() {
+    with_members(3, async |router, leader, followers| {
+        let term = leader.term();
+        router.set(|packet| Some(Fate::Delay(SECOND * packet.bytes as u32 / 50_000)));
+
+        let large = leader.propose(put("k", &"v".repeat(1_000_000)), Caller::default());
+        large.await.expect_err("it takes 20 seconds");
+        until("it is applied", || {
+            assert!(
+                followers
+                    .iter()
+                    .chain([leader])
+                    .all(|node| node.blocked().is_none())
+            );
+            live_keys(&followers[0]) == 2
+        })
+        .await;
+        assert_eq!(leader.term(), term);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn forwarded_write_is_applied_once_if_its_request_or_response_is_lost() {
+    with_members(3, async |router, leader, followers| {
+        let follower = id(&followers[0]);
+        let revision = put_at(leader, "k", "v").await;
+
+        for loses_response in [false, true] {
+            let mut is_sent = false;
+            let mut loss = Some(Fate::Reset);
+            router.set(move |packet| {
+                let dialer = if packet.is_response {
+                    packet.to
+                } else {
+                    packet.from
+                };
+                if packet.lane != Lane::Append || !packet.touches(follower) {
+                    return None;
+                }
+                // The follower learns the outcome from its log only after it has sent the write again.
+                if dialer != follower {
+                    return Some(Fate::Delay(SECOND));
+                }
+                is_sent |= packet.bytes > 3000;
+                loss.take_if(|_| is_sent && packet.is_response == loses_response)
+            });
+            put_at(&followers[0], "k", &"v".repeat(3000)).await;
+        }
+
+        assert_eq!(put_at(leader, "k", "v").await, revision + 3);
+    })
+    .await;
+}
