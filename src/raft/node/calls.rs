@@ -39,12 +39,28 @@ const LEADER_RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// A smaller proposal is not charged: the charge of its call covers it.
 const SMALL_PROPOSAL_BYTES: usize = 4 << 10;
 
-/// Lowers the number of pending proposals when a call ends or is cancelled.
-struct InFlight;
+/// Counts a proposal as pending. As in etcd, it has failed if its call ends without a result, also if the client gives up.
+struct InFlight {
+    has_result: bool,
+}
+
+impl InFlight {
+    fn begin() -> InFlight {
+        metrics::PROPOSALS_PENDING.inc();
+        InFlight { has_result: false }
+    }
+
+    fn complete(mut self) {
+        self.has_result = true;
+    }
+}
 
 impl Drop for InFlight {
     fn drop(&mut self) {
         metrics::PROPOSALS_PENDING.dec();
+        if !self.has_result {
+            metrics::PROPOSALS_FAILED.inc();
+        }
     }
 }
 
@@ -146,8 +162,7 @@ impl Node {
         stored: usize,
     ) -> impl Future<Output = Result<Unfilled, Error>> {
         let inner = &self.0;
-        metrics::PROPOSALS_PENDING.inc();
-        let in_flight = InFlight;
+        let in_flight = InFlight::begin();
 
         let (waiter, answer) = oneshot::channel();
         let pending = Pending::new(proposal, waiter).charged(memory, stored);
@@ -156,20 +171,25 @@ impl Node {
 
         let start = inner.clock.uptime();
         async move {
-            let _in_flight = in_flight;
             // A removed member may never learn the outcome. A result that has already arrived is still returned.
             let answer = inner.removed.run_until_cancelled(answer);
-            let result = match tokio::time::timeout(inner.timing.request(), answer).await {
-                Ok(Some(Ok(result))) => return result,
-                Ok(_) => ApiError::Stopped.into(),
+            match tokio::time::timeout(inner.timing.request(), answer).await {
+                Ok(Some(Ok(result))) => {
+                    in_flight.complete();
+                    result
+                }
+                Ok(_) => Err(ApiError::Stopped.into()),
                 Err(_) => {
                     let view = self.view();
                     let led = view.is_live || view.lost > Some(start);
-                    leaders::timed_out(start, view.elected, led, inner.timing.election)
+                    Err(leaders::timed_out(
+                        start,
+                        view.elected,
+                        led,
+                        inner.timing.election,
+                    ))
                 }
-            };
-            metrics::PROPOSALS_FAILED.inc();
-            Err(result)
+            }
         }
     }
 
