@@ -1,7 +1,8 @@
 //! Resolves host names for connections, and remembers the results.
 //!
 //! A lookup waits 5 s for each name server that does not respond, which is longer than members wait for a connection. So
-//! a lookup continues if its caller gives up, and later callers use its result while their own lookup is slow.
+//! a lookup continues if its caller gives up, and later callers use its result while their own lookup is slow. They also
+//! use it while the name server fails.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -69,17 +70,31 @@ fn start(
         "host lookup",
         blocking(move || {
             let start = Instant::now();
-            let found = look_up(&host).map_err(Arc::new);
+            let mut found = look_up(&host).map_err(Arc::new);
+
             if let Some(entry) = HOSTS.lock().get_mut(&host) {
-                // Keep the addresses after a slow failure: most likely, no name server responds.
-                let known = entry.known.take().filter(|_| start.elapsed() > SLOW_LOOKUP);
-                entry.known = found.clone().ok().or(known);
+                // After a slow failure, most likely no name server responds. A name that no longer exists is forgotten,
+                // because its address may be given to another server.
+                let is_slow = start.elapsed() > SLOW_LOOKUP;
+                if let Err(error) = &found
+                    && (is_slow || is_temporary(error))
+                    && let Some(known) = entry.known.take()
+                {
+                    found = Ok(known);
+                }
+                entry.known = found.clone().ok();
                 entry.lookup = None;
             }
             result.send_replace(Some(found));
         }),
     );
     lookup
+}
+
+/// Returns true for `EAI_AGAIN`. The standard library keeps only its text, which is different with musl.
+fn is_temporary(error: &io::Error) -> bool {
+    let text = error.to_string();
+    text.ends_with("Temporary failure in name resolution") || text.ends_with("Try again")
 }
 
 #[cfg(test)]
@@ -90,6 +105,26 @@ mod tests {
     use kv_runtime::testing::wait::until;
 
     use super::*;
+
+    #[tokio::test]
+    async fn last_address_is_used_while_the_name_server_fails() {
+        const HOST: &str = "failing.test:1";
+        let address = SocketAddr::from(([10, 0, 0, 1], 1));
+        let failure = |_: &str| Err(io::Error::other("Temporary failure in name resolution"));
+
+        resolve_with(HOST, failure)
+            .await
+            .expect_err("no address is known");
+        resolve_with(HOST, move |_| Ok(vec![address]))
+            .await
+            .expect("an address");
+        for _ in 0..2 {
+            assert_eq!(
+                resolve_with(HOST, failure).await.expect("the last address"),
+                [address]
+            );
+        }
+    }
 
     #[tokio::test]
     async fn result_of_an_abandoned_lookup_replaces_a_slow_one() {
