@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use kv_base::{Fault, Reason, reason};
+use kv_base::{Fault, Reason};
 use kv_client::Cause;
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Failure, Voice, progress, terminal};
@@ -150,9 +150,9 @@ async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
         if !is_running {
             return fault;
         }
-        Fault::NoResource(reason!(
-            "{fault}. While etcd runs, this includes its free pages: defragment it, or check a snapshot"
-        ))
+        let advice =
+            ". While etcd runs, this includes its free pages: defragment it, or check a snapshot";
+        Fault::NoResource(Reason::from(fault).map(|text| text + advice))
     };
     let free = import::check_space(dirs, needed).map_err(explain)?;
 

@@ -181,7 +181,10 @@ fn run(voice: Voice, line: &Line<'_>) -> Result<(), Failure> {
             advice: format!("{}<nil>", help::usage(&line.path)),
             ..failure
         },
-        Exit::BadArgs => parse::usage_error(line, failure.message.unwrap_or_default()),
+        Exit::BadArgs => Failure {
+            cause: failure.cause,
+            ..parse::usage_error(line, failure.message.unwrap_or_default())
+        },
         _ => failure,
     });
     outcome?.print(&global)

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use kv_cmdline::Failure;
 use kv_runtime::os;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -103,7 +104,7 @@ pub(crate) async fn answer(
 }
 
 /// Sends a request to the `up` that runs the cluster in `path`.
-pub(crate) async fn ask(path: &Path, request: &Request) -> Answer {
+pub(crate) async fn ask(path: &Path, request: &Request) -> Result<Vec<MemberState>, Failure> {
     let asked = async {
         let dir = File::open(path)?;
         let mut stream = BufReader::new(UnixStream::connect(socket(&dir, path)?).await?);
@@ -121,17 +122,18 @@ pub(crate) async fn ask(path: &Path, request: &Request) -> Answer {
         let dir = path.display();
         return Err(format!(
             "the `kv local up` process of {dir} does not respond; if you suspended it with Ctrl-Z, run `fg`"
-        ));
+        ).into());
     };
 
-    answer.unwrap_or_else(|error| match error.kind() {
+    let answer = answer.map_err(|error| match error.kind() {
         // `UnexpectedEof` means that `up` exited during the request.
         io::ErrorKind::NotFound
         | io::ErrorKind::ConnectionRefused
-        | io::ErrorKind::UnexpectedEof => Err(format!(
+        | io::ErrorKind::UnexpectedEof => Failure::from(format!(
             "no cluster is running in {}; start one with `kv local up`, or use --dir to select another directory",
             path.display()
         )),
-        _ => Err(format!("{}: {error}", path.display())),
-    })
+        _ => Failure::from(error).context(path.display()),
+    })?;
+    answer.map_err(Failure::from)
 }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use kv_cmdline::Failure;
 use serde::{Deserialize, Serialize};
 
 /// Client ports of the members. Each peer port is one higher. The first three are those of etcd's example cluster.
@@ -93,8 +94,8 @@ pub(crate) struct ClusterDir {
 
 impl ClusterDir {
     /// Creates the directory if needed, and locks it. Fails if another process runs a cluster in it.
-    pub(crate) fn lock(path: &Path) -> Result<ClusterDir, String> {
-        let named = |error: io::Error| format!("{}: {error}", path.display());
+    pub(crate) fn lock(path: &Path) -> Result<ClusterDir, Failure> {
+        let named = |error: io::Error| Failure::from(error).context(path.display());
         let mut builder = DirBuilder::new();
         let made = builder.recursive(true).mode(0o700).create(path);
         let dir = made.and_then(|()| File::open(path)).map_err(named)?;
@@ -103,7 +104,8 @@ impl ClusterDir {
             return Err(format!(
                 "the cluster in {} is already running; see `kv local status`",
                 path.display()
-            ));
+            )
+            .into());
         }
         Ok(ClusterDir {
             path: path.to_path_buf(),
@@ -112,7 +114,7 @@ impl ClusterDir {
     }
 
     /// Returns the existing members, or creates a new member list. Removes old data only after the ports were checked.
-    pub(crate) fn resolve_members(&self, options: &Options) -> Result<Vec<Member>, String> {
+    pub(crate) fn resolve_members(&self, options: &Options) -> Result<Vec<Member>, Failure> {
         let known = known(&self.path)?;
         if self.has_data(&known) && !options.fresh {
             if !options.is_met_by(&known) {
@@ -121,7 +123,7 @@ impl ClusterDir {
                     self.path.display(),
                     known.len(),
                     known[0].client_port
-                ));
+                ).into());
             }
             check_ports(&known)?;
             return Ok(known);
@@ -133,7 +135,7 @@ impl ClusterDir {
         )?;
         check_ports(&members)?;
         self.replace(&known, &members)
-            .map_err(|error| format!("{}: {error}", self.path.display()))?;
+            .map_err(|error| Failure::from(error).context(self.path.display()))?;
         Ok(members)
     }
 
@@ -173,14 +175,13 @@ impl ClusterDir {
 }
 
 /// Reads the members from `cluster.json`. Returns an empty list if the file does not exist.
-pub(crate) fn known(dir: &Path) -> Result<Vec<Member>, String> {
+pub(crate) fn known(dir: &Path) -> Result<Vec<Member>, Failure> {
     let note = dir.join("cluster.json");
     match fs::read(&note) {
-        Ok(text) => {
-            serde_json::from_slice(&text).map_err(|error| format!("{}: {error}", note.display()))
-        }
+        Ok(text) => serde_json::from_slice(&text)
+            .map_err(|error| format!("{}: {error}", note.display()).into()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(format!("{}: {error}", note.display())),
+        Err(error) => Err(Failure::from(error).context(note.display())),
     }
 }
 

@@ -81,12 +81,12 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(local) => local,
         Err(code) => return code,
     };
-    let outcome = driver::block_on(async { local.run().await.map_err(Failure::error) });
+    let outcome = driver::block_on(local.run());
     kv_cmdline::end(Voice::Own, outcome)
 }
 
 impl Local {
-    async fn run(self) -> Result<(), String> {
+    async fn run(self) -> Result<(), Failure> {
         match self.command {
             Command::Up(up) => up.run(&self.dir).await,
             Command::Status(status) => status.run(&self.dir).await,
@@ -99,7 +99,7 @@ impl Local {
 
 impl Names {
     /// Applies `action` to all named members, then waits for each.
-    async fn order(self, dir: &Path, action: Action) -> Result<(), String> {
+    async fn order(self, dir: &Path, action: Action) -> Result<(), Failure> {
         let mut names = self.names;
         if let Some(name) = names.iter_mut().find(|name| *name == "leader") {
             *name = leader(dir).await?;
@@ -119,7 +119,7 @@ impl Names {
 }
 
 /// Returns the name of the leader. Waits if an election is in progress.
-async fn leader(dir: &Path) -> Result<String, String> {
+async fn leader(dir: &Path) -> Result<String, Failure> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let states = control::ask(dir, &Request(None)).await?;
@@ -138,7 +138,7 @@ async fn leader(dir: &Path) -> Result<String, String> {
 }
 
 /// Waits until `action` has taken effect on a member, and returns its state as text.
-async fn outcome(dir: &Path, name: &str, action: Action) -> Result<String, String> {
+async fn outcome(dir: &Path, name: &str, action: Action) -> Result<String, Failure> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let states = control::ask(dir, &Request(None)).await?;
@@ -148,9 +148,9 @@ async fn outcome(dir: &Path, name: &str, action: Action) -> Result<String, Strin
         let Some(MemberState { state, pid, .. }) =
             states.into_iter().find(|s| s.member.name == name)
         else {
-            return Err(format!(
-                "unknown member {name}; `kv local status` lists the members"
-            ));
+            return Err(
+                format!("unknown member {name}; `kv local status` lists the members").into(),
+            );
         };
 
         match (action, state) {
@@ -162,17 +162,16 @@ async fn outcome(dir: &Path, name: &str, action: Action) -> Result<String, Strin
             (Action::Start, State::Starting) => {}
             (Action::Start, State::Running) => return Ok(state.name().into()),
             (Action::Start, _) => {
-                return Err(format!(
-                    "{name} did not start: it is {}; see its log",
-                    state.name()
-                ));
+                return Err(
+                    format!("{name} did not start: it is {}; see its log", state.name()).into(),
+                );
             }
             (Action::Stop | Action::Kill, _) if pid.is_none() => return Ok(state.name().into()),
             (Action::Stop | Action::Kill, _) => {}
         }
 
         if Instant::now() > deadline {
-            return Err(format!("{name} is still {}", state.name()));
+            return Err(format!("{name} is still {}", state.name()).into());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

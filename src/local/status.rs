@@ -7,8 +7,8 @@ use clap::{Args, ValueEnum};
 use futures_util::future::join_all;
 use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
 use kv_client::{Client, Config};
-use kv_cmdline::Grid;
 use kv_cmdline::terminal::Terminal;
+use kv_cmdline::{Failure, Grid};
 use kv_text::human_size;
 use serde::Serialize;
 use tonic::Code;
@@ -37,7 +37,7 @@ enum Form {
 }
 
 impl Status {
-    pub(crate) async fn run(self, dir: &Path) -> Result<(), String> {
+    pub(crate) async fn run(self, dir: &Path) -> Result<(), Failure> {
         let states = control::ask(dir, &Request(None)).await?;
         let reports = reports(states).await;
         let text = match self.write_out {

@@ -13,6 +13,7 @@ use std::process::Child;
 use std::time::Duration;
 
 use clap::Args;
+use kv_cmdline::Failure;
 use kv_runtime::signals::Signals;
 use kv_runtime::task;
 use kv_runtime::task::Task;
@@ -110,14 +111,14 @@ struct Cluster {
 }
 
 impl Up {
-    pub(crate) async fn run(self, dir: &Path) -> Result<(), String> {
+    pub(crate) async fn run(self, dir: &Path) -> Result<(), Failure> {
         // Only this user may access the files created from here on.
         rustix::process::umask(Mode::RWXG | Mode::RWXO);
         let home = ClusterDir::lock(dir)?;
         let (events, mut inbox) = mpsc::channel(QUEUED_EVENTS);
         let mut cluster = self.prepare(home, events)?;
 
-        let listening = cluster.listen().map_err(|error| error.to_string());
+        let listening = cluster.listen().map_err(Failure::from);
         let ended = match listening.and_then(|()| cluster.start_all()) {
             Ok(()) => cluster.run(&mut inbox).await,
             Err(reason) => Err(reason),
@@ -129,9 +130,9 @@ impl Up {
         ended
     }
 
-    fn prepare(self, home: ClusterDir, events: mpsc::Sender<Event>) -> Result<Cluster, String> {
+    fn prepare(self, home: ClusterDir, events: mpsc::Sender<Event>) -> Result<Cluster, Failure> {
         // Look up the binary's path only once, so that a member started after a rebuild runs the new binary.
-        let program = std::env::current_exe().map_err(|error| error.to_string())?;
+        let program = std::env::current_exe()?;
         process::check(&program, &self.flags)?;
         let members = home.resolve_members(&Options {
             members: self.members,
@@ -157,7 +158,7 @@ impl Up {
         }
 
         Ok(Cluster {
-            processes: processes.map_err(|error| error.to_string())?,
+            processes: processes?,
             program,
             phase: Phase::Starting,
             had_data,
@@ -203,12 +204,12 @@ impl Cluster {
         Ok(())
     }
 
-    fn start_all(&mut self) -> Result<(), String> {
-        (0..self.members.len()).try_for_each(|at| self.start(at))
+    fn start_all(&mut self) -> Result<(), Failure> {
+        (0..self.members.len()).try_for_each(|at| self.start(at).map_err(Failure::from))
     }
 
     /// Handles events until a signal arrives. Fails if no member could start.
-    async fn run(&mut self, inbox: &mut mpsc::Receiver<Event>) -> Result<(), String> {
+    async fn run(&mut self, inbox: &mut mpsc::Receiver<Event>) -> Result<(), Failure> {
         while let Some(event) = inbox.recv().await {
             match event {
                 Event::Interrupted => break,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use kv_base::os_text;
+use kv_base::{Reason, os_text};
 use kv_net::dns;
 use kv_net::dns::SrvRecord;
 use kv_runtime::telemetry::raw;
@@ -45,12 +45,12 @@ struct Endpoints {
 }
 
 /// Runs until the process ends. Returns only if the gateway cannot start.
-pub(crate) async fn run(gateway: Gateway, records: Vec<SrvRecord>) -> Result<(), String> {
+pub(crate) async fn run(gateway: Gateway, records: Vec<SrvRecord>) -> Result<(), Reason> {
     let endpoints = check(&gateway)?;
     let listen = &gateway.listen_addr;
     let listener = TcpListener::bind(listen).await;
-    let listener =
-        listener.map_err(|error| format!("listen tcp {listen}: bind: {}", os_text(&error)))?;
+    let listener = listener
+        .map_err(|error| Reason::os(&error).context(format!("listen tcp {listen}: bind")))?;
 
     info!(endpoints = ?raw(endpoints.clone()), "ready to proxy client requests");
     super::start::greet(listen, &endpoints);

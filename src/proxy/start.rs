@@ -50,8 +50,9 @@ pub(crate) fn gateway(mut gateway: Gateway) -> ExitCode {
     let ended = runtime().and_then(|runtime| task::run(&runtime, run));
     match ended {
         Ok(()) => ExitCode::SUCCESS,
+        Err(reason) if telemetry::is_plain() => kv_cmdline::end(Voice::Own, Err(reason.into())),
         Err(reason) => {
-            kv_cmdline::say(reason);
+            kv_cmdline::say(reason.text);
             ExitCode::FAILURE
         }
     }
@@ -96,9 +97,9 @@ pub(crate) fn greet(address: &str, endpoints: &[String]) {
 }
 
 /// Builds a single-threaded runtime: handling a call costs little more than waking another thread would.
-fn runtime() -> Result<tokio::runtime::Runtime, String> {
+fn runtime() -> Result<tokio::runtime::Runtime, Reason> {
     let runtime = Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| error.to_string())
+    runtime.map_err(Reason::from)
 }
 
 fn check(start: &Start) -> Result<(), String> {

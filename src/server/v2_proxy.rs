@@ -92,7 +92,7 @@ pub(crate) async fn run(
     let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
 
     let file = config.data_dir.join("proxy").join("cluster");
-    let mut peers = known_peers(&file).map_err(Fault::WrongFiles)?;
+    let mut peers = known_peers(&file)?;
     if peers.is_empty() {
         let members = match members {
             Some(members) => members,
@@ -158,14 +158,14 @@ pub(crate) async fn run(
 }
 
 /// Reads the peer URLs that the previous run saved.
-fn known_peers(file: &Path) -> Result<Vec<Url>, String> {
+fn known_peers(file: &Path) -> Result<Vec<Url>, Fault> {
     let text = match fs::read(file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(format!("{}: {error}", file.display())),
+        Err(error) => return Err(Fault::io("read", file, error)),
     };
 
-    let damaged = |error| format!("{}: {error}", file.display());
+    let damaged = |error| Fault::WrongFiles(format!("{}: {error}", file.display()));
     let value: Value = serde_json::from_slice(&text).map_err(damaged)?;
     Ok(urls(&value["PeerURLs"]))
 }
@@ -515,6 +515,6 @@ mod tests {
             text,
             r#"{"PeerURLs":["http://127.0.0.1:1","http://127.0.0.1:2"]}"#
         );
-        assert_eq!(known_peers(&file), Ok(peers));
+        assert_eq!(known_peers(&file).expect("a saved list"), peers);
     }
 }

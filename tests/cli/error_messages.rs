@@ -1,13 +1,14 @@
 //! Error messages for common failures, each provoked on a running server. `kv` prints the cause, the relevant cluster
 //! state and a command that helps. `etcdctl` prints only etcd's error line.
 
+use std::net::TcpListener;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
 use crate::harness::shell::{run, text};
 use crate::harness::{Server, TempDir, binary, free_port};
 
-/// A directory with links named `kv` and `etcdctl`, and a shell prefix that points commands at the cluster.
+/// A directory with links named `kv`, `etcd` and `etcdctl`, and a shell prefix that points commands at the cluster.
 struct Fixture {
     dir: TempDir,
     prefix: String,
@@ -16,7 +17,7 @@ struct Fixture {
 impl Fixture {
     fn new(name: &str) -> Fixture {
         let dir = TempDir::new(name);
-        for name in ["kv", "etcdctl"] {
+        for name in ["kv", "etcd", "etcdctl"] {
             symlink(binary(), dir.path().join(name)).expect("a link");
         }
         let path = dir.path().display().to_string();
@@ -40,6 +41,11 @@ impl Fixture {
 
     fn sh(&self, line: &str) -> String {
         text(&run(&format!("{}{line}", self.prefix), false))
+    }
+
+    /// Servers print advice only at a terminal.
+    fn at_terminal(&self, line: &str) -> String {
+        text(&run(&format!("{}{line}", self.prefix), true))
     }
 
     /// Runs a failing command and returns its output, which must contain all of `wanted`.
@@ -146,6 +152,50 @@ fn errors_show_the_cluster_state_that_caused_them() {
             "kv ctl compaction ",
         ],
     )]);
+}
+
+#[test]
+fn gateway_gives_advice_on_a_used_port_only_as_kv() {
+    let fixture = Fixture::new("gateway-advice");
+    let taken = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = taken.local_addr().expect("an address");
+    let error = format!("listen tcp {address}: bind: address already in use\n");
+
+    for (program, has_advice) in [("kv proxy gateway", true), ("etcd gateway start", false)] {
+        let shown = fixture.at_terminal(&format!("{program} --listen-addr={address}"));
+        assert!(shown.contains(&error), "{shown}");
+        assert_eq!(
+            shown.contains("Another program has this port"),
+            has_advice,
+            "{shown}"
+        );
+    }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn unreadable_files_get_advice() {
+    // Even root cannot read this file.
+    const UNREADABLE: &str = "/proc/sys/vm/drop_caches";
+    let fixture = Fixture::new("unreadable");
+    fixture.sh(&format!(
+        "mkdir local; ln -s {UNREADABLE} local/cluster.json"
+    ));
+
+    let client = format!("http://127.0.0.1:{}", free_port());
+    let peer = format!("http://127.0.0.1:{}", free_port());
+    let urls = format!(
+        "--listen-client-urls={client} --advertise-client-urls={client} --listen-peer-urls={peer}"
+    );
+    let lines = [
+        "kv local up --dir=local".to_string(),
+        format!("kv server {urls} --auth-token=jwt,sign-method=HS256,priv-key={UNREADABLE}"),
+    ];
+
+    for line in lines {
+        let shown = fixture.at_terminal(&line);
+        assert!(shown.contains("This user has no access"), "{line}: {shown}");
+    }
 }
 
 #[test]

@@ -134,9 +134,9 @@ pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
             "--init: a cluster already runs ({}); start this member without --init to join it",
             describe(&found)
         )),
-        (Empty, Init, Later(why) | Refused(why)) => Stop(reason!(
+        (Empty, Init, Later(why) | Refused(why)) => Stop(why.map(|why| format!(
             "--init: an address of --join may have a cluster ({why}); correct or stop that process, and try again"
-        )),
+        ))),
         (_, Init, _) => Stop(HAS_DATA.into()),
 
         (Data, _, _) => Resume,

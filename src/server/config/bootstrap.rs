@@ -29,7 +29,7 @@ impl Config {
         &self,
         own: &[Url],
         resolve: &dyn Fn(&str) -> Option<String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Reason> {
         let resolved = |urls: &[Url]| -> Vec<String> {
             let mut all: Vec<String> = urls.iter().map(|url| resolved(url, resolve)).collect();
             all.sort();
@@ -53,7 +53,7 @@ impl Config {
 
         let cluster = &self.initial_cluster;
         let checked = cluster.check_advertised(&self.name, &self.advertise_peer);
-        checked.map_err(|error| format!("{error} ({reason})"))
+        checked.map_err(|error| error.map(|text| format!("{text} ({reason})")))
     }
 }
 

@@ -179,7 +179,7 @@ fn cluster_of(
     }
 
     let names = Url::parse_members(&cluster);
-    let names = names.map_err(|reason| Failure::permanent(format!("discovery: {reason}")))?;
+    let names = names.map_err(|reason| Failure::permanent(reason.context("discovery")))?;
     if names.len() == size {
         Ok(Some(cluster))
     } else {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use kv_api::error::{Error, Unlisted};
+use kv_base::Reason;
 use kv_overload::{Account, convert};
 use kv_state::auth::{Identity, Who};
 use kv_text::go;
@@ -79,11 +80,12 @@ fn decode<T: DeserializeOwned>(part: &str) -> Option<T> {
 
 impl Jwt {
     /// Reads the key files.
-    pub(crate) fn open(options: &HashMap<&str, &str>) -> Result<Jwt, String> {
+    pub(crate) fn open(options: &HashMap<&str, &str>) -> Result<Jwt, Reason> {
         let option = |name: &str| options.get(name).copied().unwrap_or_default();
         let read = |name: &str| match option(name) {
             "" => Ok(Vec::new()),
-            path => fs::read(path).map_err(|error| format!("{name} {path}: {error}")),
+            path => fs::read(path)
+                .map_err(|error| Reason::from(error).context(format!("{name} {path}"))),
         };
 
         // The contents of the key files are wiped when dropped.
@@ -93,7 +95,7 @@ impl Jwt {
             "" => DEFAULT_TTL,
             ttl => go::parse_duration(ttl)?,
         };
-        Jwt::new(option("sign-method"), &private, &public, ttl)
+        Ok(Jwt::new(option("sign-method"), &private, &public, ttl)?)
     }
 
     fn new(method: &str, private: &[u8], public: &[u8], ttl: Duration) -> Result<Jwt, String> {

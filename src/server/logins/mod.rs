@@ -24,7 +24,7 @@ pub(super) enum Tokens {
 
 impl Tokens {
     /// Parses `--auth-token`: the type of the tokens, followed by options in the form `,name=value`.
-    fn open(text: &str) -> Result<Tokens, String> {
+    fn open(text: &str) -> Result<Tokens, Reason> {
         const BAD_OPTIONS: &str = "auth: invalid auth options";
 
         let mut words = text.split(',');
