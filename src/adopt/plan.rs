@@ -202,7 +202,9 @@ impl Member {
                 "the keys of the v2 API are not imported; restart etcd without --enable-v2.".into(),
             ),
             Ok(_) => {
-                let reason = kv_server::Config::check_remote(&*self.known_flags()?).err()?;
+                let reason = kv_server::Config::check_remote(&*self.known_flags()?)
+                    .err()?
+                    .text;
                 Some(
                     format!("kv would not start with its flags: {reason}.")
                         .replace(char::is_control, "?"),

@@ -176,8 +176,8 @@ enum Error {
     Failed(String),
     #[error(transparent)]
     Cluster(#[from] Stop),
-    #[error(transparent)]
-    Local(#[from] Reason),
+    #[error("{}", .0.text)]
+    Local(Reason),
     #[error("cannot use a temporary file: {}; free some disk space, or choose another directory", os_text(.0))]
     Scratch(#[from] io::Error),
 }
@@ -189,6 +189,12 @@ impl Error {
 
     fn missing(object: &str) -> Error {
         Error::Damaged(format!("{object} is missing"))
+    }
+}
+
+impl From<Reason> for Error {
+    fn from(reason: Reason) -> Error {
+        Error::Local(reason)
     }
 }
 

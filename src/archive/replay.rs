@@ -206,7 +206,7 @@ impl State {
         out.flush()?;
         fs::remove_file(packed)?;
 
-        let invalid = |failure: Failure| Error::damaged(&path, failure);
+        let invalid = |failure: Failure| Error::damaged(&path, failure.text());
         let database = Database::open(&snapshot, Duration::ZERO).map_err(invalid)?;
         bar.finish_and_clear();
 

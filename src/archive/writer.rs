@@ -39,8 +39,13 @@ pub(super) struct Base {
 impl Base {
     /// Verifies the snapshot, and replaces it with a packed file. It has no change after `time_ms`. Blocks.
     pub(super) fn pack(plan: Plan, snapshot: &Path, time_ms: i64) -> Result<Base> {
-        let invalid =
-            |why: Failure| Error::Failed(format!("the member has sent an invalid snapshot: {why}"));
+        // The advice for damaged data is about the files of a member, so the cause is dropped.
+        let invalid = |why: Failure| {
+            Error::Failed(format!(
+                "the member has sent an invalid snapshot: {}",
+                why.text()
+            ))
+        };
         let database = Database::open(snapshot, Duration::ZERO).map_err(invalid)?;
         database.check_digest().map_err(invalid)?;
         // Only the file knows its revision: the cluster has changed since any earlier call.

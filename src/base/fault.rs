@@ -28,11 +28,11 @@ pub enum Fault {
     #[error("{0}")]
     Outdated(String),
     /// Another process has locked the files. The operator waits for that process, or stops it.
-    #[error("{0}")]
+    #[error("{}", .0.text)]
     InUse(Reason),
     /// A flag is invalid, or contradicts another flag, the stored data or the running cluster. The operator changes the
     /// flag.
-    #[error("{0}")]
+    #[error("{}", .0.text)]
     Misconfigured(Reason),
     /// A directory lacks the expected files, or has files that do not belong there. The operator mounts the disk, puts
     /// the right files back, or chooses another directory. There is no automatic repair: the files may be the only copy.
@@ -47,15 +47,15 @@ pub enum Fault {
     Diverged(String),
     /// The other members or the discovery service are unreachable, or do not admit this member. The operator restores
     /// the quorum or adds the member, and starts it again.
-    #[error("{0}")]
+    #[error("{}", .0.text)]
     CannotJoin(Reason),
     /// The import of etcd's data directory failed, and etcd's files are unchanged. The operator removes the cause and
     /// starts kv again, or continues with etcd.
-    #[error("{0}")]
+    #[error("{}", .0.text)]
     CannotImport(Reason),
     /// The machine cannot provide an address, file descriptors or the disk space for an import. The operator frees the
     /// resource, or raises its limit.
-    #[error("{0}")]
+    #[error("{}", .0.text)]
     NoResource(Reason),
     /// The log, the storage engine or a task has stopped, usually after another fault. The operator looks for that
     /// fault in the server's log, and restarts the member.

@@ -34,9 +34,11 @@ impl LocalCause {
     }
 }
 
-/// Why something has failed. Add text with [`Reason::map`] or [`Reason::context`], because `format!` loses the cause.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text}")]
+/// Why something has failed. Add text with [`Reason::map`] or [`Reason::context`].
+///
+/// This type does not implement `Display`, so `format!` cannot drop the cause by accident. Read `text` only where the
+/// error ends, as in a log line.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reason {
     pub text: String,
     pub cause: Option<LocalCause>,
@@ -96,9 +98,22 @@ conversions! {
     |fault: Fault| Reason::new(fault.cause(), fault.to_string()),
 }
 
+/// Lets a function that connects pass on an invalid URL or TLS file. [`LocalCause::of`] finds the cause again.
+impl From<Reason> for io::Error {
+    fn from(reason: Reason) -> io::Error {
+        io::Error::other(Fault::Misconfigured(reason))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cause_survives_an_io_error() {
+        let reason = Reason::new(LocalCause::UrlScheme, "invalid URL");
+        assert_eq!(Reason::from(io::Error::from(reason.clone())), reason);
+    }
 
     #[test]
     fn cause_survives_added_text_and_faults() {

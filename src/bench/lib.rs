@@ -128,7 +128,7 @@ fn usage_error(voice: Voice, failure: &Failure) -> ExitCode {
     if voice == Voice::Own {
         return ExitCode::from(failure.exit.code());
     }
-    kv_cmdline::eprint(&format!("{failure}\n"));
+    kv_cmdline::eprint(&format!("{}\n", failure.text()));
     ExitCode::from(255)
 }
 
@@ -136,7 +136,7 @@ fn usage_error(voice: Voice, failure: &Failure) -> ExitCode {
 fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {
     match outcome {
         Err(failure) if voice == Voice::Etcd => {
-            kv_cmdline::eprint(&format!("{failure}{}\n", failure.advice));
+            kv_cmdline::eprint(&format!("{}{}\n", failure.text(), failure.advice));
             ExitCode::FAILURE
         }
         outcome => kv_cmdline::end(voice, outcome),

@@ -41,8 +41,9 @@ impl Exit {
 }
 
 /// The exit code and error output of a failed command.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}", message.as_deref().unwrap_or_default())]
+///
+/// Like [`Reason`], this type does not implement `Display`. Add text with [`Failure::map`] or [`Failure::context`].
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub exit: Exit,
     /// Printed after `Error: `. `None` if the error has already been printed.
@@ -106,7 +107,12 @@ impl Failure {
         Failure::new(Exit::InvalidInput, message)
     }
 
-    /// Rewrites the message. Unlike `format!`, this keeps the cause.
+    /// Returns the message without its cause and advice. Use it only where the error ends, as in a warning.
+    pub fn text(&self) -> &str {
+        self.message.as_deref().unwrap_or_default()
+    }
+
+    /// Rewrites the message, and keeps the cause.
     pub fn map(self, rewrite: impl FnOnce(String) -> String) -> Failure {
         let message = self.message.map(rewrite);
         Failure { message, ..self }
@@ -136,7 +142,7 @@ conversions! {
     Failure:
     |text: String| Failure::caused(None, text),
     |text: &str| Failure::caused(None, text),
-    |reason: Reason| Failure::caused(reason.cause.map(Cause::Local), reason),
+    |reason: Reason| Failure::caused(reason.cause.map(Cause::Local), reason.text),
     |error: FlagError| Failure::caused(None, error),
     |fault: Fault| Reason::from(fault).into(),
     |error: io::Error| Reason::from(error).into(),

@@ -34,9 +34,9 @@ pub type Result<T> = std::result::Result<T, Stop>;
 #[derive(Debug, thiserror::Error)]
 pub enum Stop {
     /// The error is temporary, so the command tries again.
-    #[error("{0}")]
+    #[error("{}", .0.text())]
     Retry(Failure),
-    #[error("{0}")]
+    #[error("{}", .0.text())]
     Fatal(Failure),
 }
 

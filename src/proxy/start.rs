@@ -64,7 +64,7 @@ pub(crate) fn proxy(start: Start) -> ExitCode {
     match ended {
         Ok(ending) => return ending.end_process(),
         Err(reason) if telemetry::is_plain() => kv_cmdline::print_error(Voice::Own, &reason),
-        Err(reason) => kv_cmdline::remark(reason),
+        Err(reason) => kv_cmdline::remark(reason.text()),
     }
     ExitCode::FAILURE
 }

@@ -108,7 +108,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         }
         Err(Refusal::Syntax(message)) => {
             match voice {
-                Voice::Etcd => kv_cmdline::eprint(&format!("{message}\n{}", flags::USAGE)),
+                Voice::Etcd => kv_cmdline::eprint(&format!("{}\n{}", message.text, flags::USAGE)),
                 Voice::Own => {
                     let advice = "Run `kv server --help` for a list of flags.\n".into();
                     kv_cmdline::print_error(voice, &Failure::error(message).with_advice(advice));

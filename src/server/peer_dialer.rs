@@ -114,7 +114,7 @@ async fn upgrade(
     own_urls: Option<HeaderValue>,
     to: u64,
 ) -> io::Result<Box<dyn Wire>> {
-    let url = Url::parse(url).map_err(io::Error::other)?;
+    let url = Url::parse(url)?;
     let target = url.target();
     let mut request = Dialer::request(&target, PATH, Bytes::new())?;
 

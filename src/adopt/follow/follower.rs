@@ -606,7 +606,8 @@ async fn compare_periodically(
             }
             Err(Stop::Retry(reason)) => {
                 kv_cmdline::remark(format_args!(
-                    "cannot compare revision {at}: {reason}; retrying"
+                    "cannot compare revision {at}: {}; retrying",
+                    reason.text()
                 ));
                 POLL_PAUSE
             }

@@ -193,7 +193,7 @@ impl Migration {
             match self.attempt(cut_over).await {
                 Err(Stop::Retry(reason)) if self.has_started => {
                     if reason.message != reported {
-                        kv_cmdline::remark(format_args!("{reason}; retrying"));
+                        kv_cmdline::remark(format_args!("{}; retrying", reason.text()));
                     }
                     reported = reason.message;
                 }

@@ -144,7 +144,7 @@ impl Client {
         let file = |name| flag(line, name).unwrap_or_default();
         let [cert, key, ca] = ["cert-file", "key-file", "ca-file"].map(file);
         let options = tls::Options::from_files(&cert, &key, &ca);
-        let (dialer, tls) = Dialer::of_user(options).map_err(fail)?;
+        let (dialer, tls) = Dialer::of_user(options).map_err(|reason| fail(reason.text))?;
         let config = kv_client::Config {
             tls,
             ..kv_client::Config::new(endpoints.first())
@@ -354,7 +354,12 @@ impl Error {
 /// Formats one line for each reason, after `prefix` and its number.
 fn numbered(reasons: &[Failure], prefix: &str) -> String {
     let line = |(at, reason)| format!("{prefix}error #{at}: {reason}\n");
-    reasons.iter().enumerate().map(line).collect()
+    reasons
+        .iter()
+        .map(Failure::text)
+        .enumerate()
+        .map(line)
+        .collect()
 }
 
 /// Extracts the error message from a response.

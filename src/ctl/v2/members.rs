@@ -171,7 +171,8 @@ async fn is_healthy(client: &Client, member: &Member) -> bool {
                 return healthy;
             }
             Err(reason) => say(format!(
-                "failed to check the health of member {id} on {url}: {reason}"
+                "failed to check the health of member {id} on {url}: {}",
+                reason.text()
             )),
         }
     }

@@ -102,7 +102,7 @@ impl Connector {
             .as_ref()
             .is_some_and(|key| key.port == Port::Peer);
         let handshake = threads::run(async move {
-            let loaded = own.loaded().map_err(io::Error::other)?;
+            let loaded = own.loaded()?;
             let config = if http2 { &loaded.http2 } else { &loaded.http1 };
             let connector = TlsConnector::from(config.clone());
             let mut stream = connector.connect(name, stream).await?;

@@ -467,15 +467,20 @@ impl Newcomer {
             };
 
             if Instant::now() >= until {
-                let text = format!(
-                    "cannot join the cluster: {reason}. A majority of its members must run. If most of them have lost their \
+                let explain = |why| {
+                    format!(
+                        "cannot join the cluster: {why}. A majority of its members must run. If most of them have lost their \
                      data, restart one that still has it with --force-new-cluster"
-                );
-                return Err(Reason { text, ..reason });
+                    )
+                };
+                return Err(reason.map(explain));
             }
             if Instant::now() >= log_at {
                 log_at += LOG_INTERVAL;
-                warn!(%reason, "cannot join the cluster yet; trying again");
+                warn!(
+                    reason = reason.text,
+                    "cannot join the cluster yet; trying again"
+                );
             }
 
             sleep((start.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE)).await;

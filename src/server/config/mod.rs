@@ -178,7 +178,7 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn config(line: &str) -> Config {
-        Config::check(&typed(line)).unwrap_or_else(|error| panic!("{line}: {error}"))
+        Config::check(&typed(line)).unwrap_or_else(|error| panic!("{line}: {error:?}"))
     }
 
     /// The server must accept the flags in the help text of each earlier etcd release: all at once, and one by one.

@@ -34,14 +34,14 @@ pub(crate) enum Refusal {
     /// format of `--initial-cluster`.
     #[error("discovery: cluster is full")]
     Full(String),
-    #[error("{0}")]
-    Other(#[from] Reason),
+    #[error("{}", .0.text)]
+    Other(Reason),
 }
 
-impl From<String> for Refusal {
-    fn from(reason: String) -> Refusal {
-        Refusal::Other(reason.into())
-    }
+kv_base::conversions! {
+    Refusal:
+    |reason: Reason| Refusal::Other(reason),
+    |text: String| Refusal::Other(text.into()),
 }
 
 impl Refusal {

@@ -170,8 +170,8 @@ impl Repair {
             _ => reason.cause,
         };
         let finding = note.reason;
-        let text =
-            format!("{finding}; and the other members cannot replace it: {reason}. {REMEDY}");
+        let why = reason.text;
+        let text = format!("{finding}; and the other members cannot replace it: {why}. {REMEDY}");
         Ok(Reason { text, cause })
     }
 

@@ -71,7 +71,7 @@ async fn fetch_peer_hashes(member: &Member, revision: i64) -> Vec<(u64, Option<P
 }
 
 async fn fetch_hash(member: &Member, url: &str, revision: i64) -> io::Result<PeerHash> {
-    let target = Url::parse(url).map_err(io::Error::other)?.target();
+    let target = Url::parse(url)?.target();
     let body = Bytes::from(json!({ "revision": revision }).to_string());
     let mut request = Dialer::request(&target, "/members/hashkv", body)?;
     let cluster_id = member.identity().cluster_id;
