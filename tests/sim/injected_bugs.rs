@@ -143,12 +143,21 @@ fn only_checkers_and_the_products_assertions_detect_a_bug() {
     }
 }
 
-/// At most 5% of the bugs may go undetected.
+/// At most 5% of the bugs may go undetected. `ONLY` selects bugs by their names, separated by commas.
 #[test]
 #[ignore = "needs the source tree with the injected bugs: make test-long SUITE=injected-bugs"]
 fn simulation_detects_injected_bugs() {
     let seeds = scaled(SEEDS);
-    let (bugs, missed) = (all(), AtomicU64::new(0));
+    let mut bugs = all();
+    if let Ok(only) = std::env::var("ONLY")
+        && !only.is_empty()
+    {
+        let names: Vec<&str> = only.split(',').collect();
+        bugs.retain(|bug| names.contains(&bug.name));
+        assert_eq!(bugs.len(), names.len(), "ONLY names an unknown bug");
+    }
+
+    let missed = AtomicU64::new(0);
     each(0..bugs.len() as u64, |at| {
         let name = bugs[at as usize].name;
         let detected = (1..=seeds).find_map(|seed| {
