@@ -16,3 +16,4 @@ mod single_member;
 mod tls;
 mod traces;
 mod v2;
+mod watch_headers;

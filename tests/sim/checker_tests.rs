@@ -456,12 +456,14 @@ fn watch_messages(text: &str) -> Vec<WatchMessage> {
             "progress" => WatchMessage::Progress(number()),
             "compacted" => WatchMessage::Compacted(number()),
             _ => {
+                let (message, header) = message.split_once(" header ").unwrap_or((message, ""));
                 let revisions = changes(message);
                 let last = revisions.last().expect("a revision").0;
+                let header = header.parse().unwrap_or(last);
                 let events = revisions.iter();
                 let events =
                     events.flat_map(|(at, events)| events.iter().map(|event| (*at, *event)));
-                WatchMessage::Events(last, events.collect())
+                WatchMessage::Events(header, events.collect())
             }
         }
     });
@@ -504,6 +506,9 @@ fn watch_checker_requires_every_event_once_and_in_order() {
         (4, "created 7, 4 a=3, 4 c=4, 5 -a, 7 b=6", None),
         (6, "created 7, 6 z=5, 7 b=6", None),
         (7, "created 7, 7 b=7", None),
+        // A header may pass the revisions of other keys, but no event that is still to come.
+        (5, "created 7, 5 -a header 6, 7 b=6", Some(8)),
+        (5, "created 7, 5 -a header 7, 7 b=6", None),
         // Progress skips an event, or a compaction or creation message is out of place.
         (4, "created 7, progress 4, 4 a=3 c=4, 5 -a, 7 b=6", None),
         (6, "created 7, compacted 5", None),

@@ -83,6 +83,9 @@ pub fn check(
                 {
                     return Err(format!("revision {} came in part", next - 1));
                 }
+                if let Some(later) = expected.peek().filter(|(later, _)| later <= header) {
+                    return Err(format!("a header with {header} came before {later:?}"));
+                }
             }
             WatchMessage::Progress(revision) => {
                 if let Some(missed) = expected.peek().filter(|(missed, _)| missed <= revision) {

@@ -36,7 +36,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use self::core::{Core, MAX_SYNCED_PREVIOUS, before};
+use self::core::{Core, MAX_CHECKED_KEYS, MAX_SYNCED_PREVIOUS, before};
 use self::previous::Previous;
 pub(crate) use self::watcher::range;
 
@@ -47,7 +47,8 @@ const QUEUED_COMMANDS: usize = 1024;
 const CHANGES_PER_STEP: usize = 2048;
 /// Maximum number of requests that the hub handles before it yields to other tasks.
 const ITEMS_PER_STEP: usize = 256;
-/// Maximum number of revisions in one slice of history for unsynced watchers, as in etcd.
+/// Maximum number of revisions in one slice of history for unsynced watchers. etcd has the same limit, but counts only
+/// the revisions with events for the watcher.
 const SLICE_REVISIONS: usize = 1000;
 /// A slice is that much longer for each this many unsynced watchers. Each watcher takes time for each slice, so very many
 /// would otherwise advance more slowly than the store.
@@ -556,11 +557,20 @@ impl HubTask {
                         from + 1
                     }
                 };
+
+                let tip = self.core.tip();
+                let is_unchanged = |range: &KeyRange| {
+                    let machine = self.node.machine();
+                    machine.store.is_unchanged(range, to, tip, MAX_CHECKED_KEYS)
+                };
                 let encode = &mut |event: &Event| previous.encode(event);
-                self.core.catch_up(&events, to, encode).await;
+                self.core.catch_up(&events, to, encode, is_unchanged).await;
             }
             // Queue the watchers again, without sending anything.
-            None => self.core.catch_up(&events, from, &mut Event::encoded).await,
+            None => {
+                let encode = &mut Event::encoded;
+                self.core.catch_up(&events, from, encode, |_| false).await;
+            }
         }
 
         let is_long = events.len() > encoded::EVENTS_PER_STEP;

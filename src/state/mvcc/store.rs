@@ -7,6 +7,7 @@
 //! - A cache handle is used only with the store that issued it.
 //! - A read of past events returns whole revisions without a gap. A missing revision is reported as damage.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -544,6 +545,28 @@ impl Store {
         Ok(self
             .past(from, to)?
             .events(view, max_revisions, max_bytes)?)
+    }
+
+    /// Returns true if no key of `range` has changed in the revisions `from..=to`. Returns false if that is unknown:
+    /// the revisions are compacted, or the range has more than `max_keys` keys.
+    pub fn is_unchanged(&self, range: &KeyRange, from: i64, to: i64, max_keys: usize) -> bool {
+        if from <= self.compactor.compacted {
+            return false;
+        }
+
+        let end = Revision::after(to);
+        let mut keys = 0;
+        let mut is_unchanged = true;
+        self.index.walk_before(range, end, &mut |_, version, _| {
+            keys += 1;
+            is_unchanged = version.modified.main < from && keys <= max_keys;
+            if is_unchanged {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        });
+        is_unchanged
     }
 
     /// Pins the revisions of a read like [`Store::events`], so that the events can be read without the store's lock.

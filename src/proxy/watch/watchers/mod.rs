@@ -90,6 +90,8 @@ struct Watcher {
     request: WatchCreateRequest,
     /// The watcher's start revision when it was created.
     from: i64,
+    /// The cluster's revision when it last created an unshared watch for this watcher.
+    created_at: i64,
     group: Arc<Group>,
     source: Source,
     _charge: Charge,
@@ -288,6 +290,7 @@ impl Watchers {
 
         let watcher = Watcher {
             from: request.start_revision,
+            created_at: now,
             group: self.hub.group(&self.caller, &request),
             source: Source::Dedicated(number),
             request,
@@ -323,18 +326,25 @@ impl Watchers {
             response.created = false;
         }
 
-        let Some(watcher) = self.all.get_mut(&id).filter(|_| !response.created) else {
+        let Some(watcher) = self.all.get_mut(&id) else {
             return Ok(());
         };
+        let now = response.header.map_or(0, |header| header.revision);
+        if response.created {
+            watcher.created_at = now;
+            return Ok(());
+        }
+
         response.watch_id = id;
         if response.canceled {
             self.ended(id, response);
             return Ok(());
         }
 
-        let now = response.header.map_or(0, |header| header.revision);
         let last = response.events.last().map_or(now, revision);
         watcher.request.start_revision = watcher.request.start_revision.max(last + 1);
+        // While a watch catches up, its headers have old revisions too.
+        let is_current = last == now && now >= watcher.created_at;
 
         if response.events.is_empty() {
             self.enqueue(&response);
@@ -344,7 +354,7 @@ impl Watchers {
             self.sent = self.sent.max(last);
         }
 
-        self.try_share(id, last == now);
+        self.try_share(id, is_current);
         Ok(())
     }
 

@@ -227,3 +227,22 @@ async fn a_watch_of_a_future_revision_starts_no_feed() {
     }
     assert!(matches!(watchers.all[&1].source, Source::Dedicated(1)));
 }
+
+#[tokio::test]
+async fn watcher_starts_no_feed_until_it_has_caught_up() {
+    let mut watchers = empty_watchers().await;
+    for number in 0..2 {
+        let request = WatchCreateRequest {
+            start_revision: 2,
+            ..WatchCreateRequest::default()
+        };
+        watchers.create(number, request);
+    }
+
+    for revision in 2..=NOW {
+        let handled = watchers.handle_response(Ok(change(revision)));
+        handled.expect("an open stream");
+        let is_shared = matches!(watchers.all[&0].source, Source::Shared(_));
+        assert_eq!(is_shared, revision == NOW, "at revision {revision}");
+    }
+}

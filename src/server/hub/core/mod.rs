@@ -60,6 +60,10 @@ const PAIRS_PER_YIELD: usize = 100_000;
 /// Adding or removing a watcher takes as long as this many matches of a watcher against an event.
 const LISTING_PAIRS: usize = 10;
 
+/// Maximum number of a watcher's keys that are checked for changes after a slice. For all watchers of a slice, that takes
+/// a few milliseconds.
+pub(crate) const MAX_CHECKED_KEYS: usize = 256;
+
 /// An unsynced watcher that gets the current slice of history.
 struct Served {
     id: usize,
@@ -672,11 +676,15 @@ impl Core {
 
     /// Sends a slice of history to the next unsynced watchers. The slice has whole revisions, from the last result of
     /// [`Backlog::select`] up to but not including `to`. Events from `to` on are not sent.
+    ///
+    /// Some clients resume after the revision in the header, so it must be below the next event. It is the tip, as in
+    /// etcd, only if the watcher's range `is_unchanged` from `to` up to the tip. Otherwise it is the end of the slice.
     pub(crate) async fn catch_up(
         &mut self,
         events: &[Arc<Event>],
         to: i64,
         previous: &mut Previous<'_>,
+        is_unchanged: impl Fn(&KeyRange) -> bool,
     ) {
         let served = match self.served.take() {
             Some(served) => served,
@@ -684,7 +692,8 @@ impl Core {
         };
 
         let events = before(events, to);
-        let header = self.header(self.tip);
+        let tip_header = self.header(self.tip);
+        let slice_header = self.header(to - 1);
         let mut encoded = Encoded::new(events, previous);
 
         for Served { id, found } in served {
@@ -714,7 +723,12 @@ impl Core {
                     encoded.take(&wanted, watcher.prev_kv)
                 };
                 if watcher.outbox.reserve(events.bytes()) {
-                    watcher.deliver(&header, events, self.fragment_bytes);
+                    let is_last = to > self.tip || {
+                        self.pairs += MAX_CHECKED_KEYS;
+                        is_unchanged(&watcher.range)
+                    };
+                    let header = if is_last { &tip_header } else { &slice_header };
+                    watcher.deliver(header, events, self.fragment_bytes);
                     watcher.next = to;
                 }
             }

@@ -120,6 +120,12 @@ impl Bench {
         }
     }
 
+    /// Serves the history before revision `to` as one slice.
+    fn send_history(&mut self, to: i64) {
+        let encode = &mut Event::encoded;
+        run(self.core.catch_up(&self.history, to, encode, |_| false));
+    }
+
     /// Serves slices of `revisions` until no watcher needs more.
     fn catch_up(&mut self, revisions: i64) {
         while let Some(from) = self.core.wanted() {
@@ -135,7 +141,7 @@ impl Bench {
                 .cloned()
                 .collect();
             let encode = &mut |event: &Event| event.encoded();
-            run(self.core.catch_up(&slice, to, encode));
+            run(self.core.catch_up(&slice, to, encode, |_| false));
         }
     }
 
@@ -231,8 +237,8 @@ fn history_is_sent_in_slices_before_live_events() {
         bench.read(),
         [
             "0 created rev 5",
-            "0 a@2 rev 5",
-            "0 a@3 a@4 rev 5",
+            "0 a@2 rev 2",
+            "0 a@3 a@4 rev 4",
             "0 a@5 rev 5"
         ]
     );
@@ -316,7 +322,7 @@ fn previous_values_are_loaded_only_for_prev_kv_watchers() {
         let synced = synced.now_or_never().expect("too little work to yield");
         let behind = bench.core.with_previous_behind(&bench.history, 4);
         let behind = behind.now_or_never().expect("too little work to yield");
-        run(bench.core.catch_up(&bench.history, 2, &mut Event::encoded));
+        bench.send_history(2);
         let events = synced.iter().chain(&behind);
         let keys = events.map(|event| String::from_utf8_lossy(&event.kv.key));
         keys.collect()
@@ -372,7 +378,7 @@ fn watchers_of_few_keys_share_one_slice_of_a_large_deletion() {
         let events: Vec<_> = events.collect();
         assert_eq!(bench.core.wanted(), Some(2));
         let encode = &mut |event: &Event| event.encoded();
-        run(bench.core.catch_up(&events, 3, encode));
+        run(bench.core.catch_up(&events, 3, encode, |_| false));
         bench.core.matching.len()
     };
     assert_eq!(synced_by_one_slice(1000, ""), 1000);
@@ -398,7 +404,7 @@ fn a_large_deletion_is_sent_to_watchers_in_groups() {
     bench.filter_first(2 * AT_ONCE);
     let encode = &mut |event: &Event| event.encoded();
     assert_eq!(bench.core.wanted(), Some(2));
-    run(bench.core.catch_up(&bench.history, 3, encode));
+    run(bench.core.catch_up(&bench.history, 3, encode, |_| false));
     assert_eq!(bench.core.matching.len(), 1 + AT_ONCE);
     bench.write("a");
     bench.catch_up(1);
@@ -408,7 +414,7 @@ fn a_large_deletion_is_sent_to_watchers_in_groups() {
         bench.read(),
         [
             format!("{one} a@3 rev 3"),
-            format!("{all} {} rev 3", deleted.join(" ")),
+            format!("{all} {} rev 2", deleted.join(" ")),
             format!("{all} a@3 rev 3"),
         ]
     );
@@ -446,7 +452,7 @@ fn streams_that_resume_together_share_their_slices() {
     let mut slices = 0;
     while let Some(from) = bench.core.wanted() {
         let to = (from + 1000).min(5001);
-        run(bench.core.catch_up(&[], to, &mut Event::encoded));
+        run(bench.core.catch_up(&[], to, &mut Event::encoded, |_| false));
         slices += 1;
     }
     assert!(
@@ -835,7 +841,7 @@ fn a_watcher_that_replaces_a_served_one_does_not_get_its_slice() {
     assert_eq!(wanted.map(|events| events.len()), Some(1));
     bench.core.cancel(1, 0);
     bench.core.watch(1, &request, None, 2);
-    run(bench.core.catch_up(&bench.history, 3, &mut Event::encoded));
+    bench.send_history(3);
     assert_eq!(bench.core.watchers[0].state, State::Unsynced);
 }
 
@@ -849,7 +855,9 @@ fn thousands_of_watchers_without_events_pass_one_slice() {
         (2..1002).map(|revision| Bench::event(&format!("k{}", revision % 7), revision)),
     );
     assert_eq!(bench.core.wanted(), Some(2));
-    run(bench.core.catch_up(&events, 1002, &mut Event::encoded));
+    run(bench
+        .core
+        .catch_up(&events, 1002, &mut Event::encoded, |_| false));
     assert_eq!(bench.core.wanted(), None);
 }
 
@@ -888,13 +896,13 @@ fn only_the_largest_watch_is_cancelled_if_previous_values_do_not_fit() {
     bench.core.hold_back(&bench.history, 2, |event| {
         (event.kv.key == "a").then_some(9)
     });
-    run(bench.core.catch_up(&bench.history, 3, &mut Event::encoded));
+    bench.send_history(3);
     assert_eq!(bench.core.wanted(), Some(2), "the first one tries again");
     run(bench.core.with_previous_behind(&bench.history, 3).map(drop));
     bench.core.hold_back(&bench.history, 2, |event| {
         (event.kv.key == "a").then_some(9)
     });
-    run(bench.core.catch_up(&bench.history, 3, &mut Event::encoded));
+    bench.send_history(3);
     let expected = [
         "1 -a@2 rev 2",
         "2 -a@2 -b@2 -c@2 rev 2",

@@ -74,9 +74,13 @@ func TestTenThousandRevisionsOfHistory(t *testing.T) {
 	var events []*mvccpb.Event
 	for len(events) < 10_000 {
 		response := s.Next()
-		Equal(t, "header.revision", response.Header.Revision, last)
 		if count := len(response.Events); count == 0 || count > 1000 {
 			t.Fatalf("%d revisions in one response, want 1 to 1000", count)
+		}
+		// etcd always sends the current revision. kv's header stays below the next event.
+		delivered := response.Events[len(response.Events)-1].Kv.ModRevision
+		if header := response.Header.Revision; header != last && header != delivered {
+			t.Errorf("header.revision is %d, want %d or %d", header, last, delivered)
 		}
 		events = append(events, response.Events...)
 	}
