@@ -9,6 +9,7 @@ mod guards;
 mod join;
 mod killed_starts;
 mod kubernetes;
+mod leaderless;
 mod membership_disk_loss;
 mod membership_founders;
 mod membership_restore;

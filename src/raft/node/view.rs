@@ -164,6 +164,17 @@ impl Node {
         elected.map_or(Duration::ZERO, |at| now.saturating_sub(at))
     }
 
+    /// How long this member has been without a leader. Zero while it has one.
+    pub fn leaderless_time(&self) -> Duration {
+        let view = self.view();
+        if view.is_live {
+            return Duration::ZERO;
+        }
+
+        let lost = view.lost.unwrap_or(Uptime(Duration::ZERO));
+        self.0.clock.uptime().saturating_sub(lost)
+    }
+
     /// Returns how many append requests this member has sent and received.
     pub fn appends(&self) -> (u64, u64) {
         let appends = &self.0.links.appends;

@@ -107,7 +107,8 @@ impl Grpc {
     where
         B: http_body::Body<Data = Bytes, Error: Into<Failure>> + Unpin,
     {
-        let (mut metrics, mut call, mut charge) = self.begin(method, &headers, timeout, remote)?;
+        let (mut metrics, mut call, mut charge) =
+            self.begin(method, &headers, timeout, remote).await?;
         let encoding = Encoding::of(&headers);
         let deadline = call.deadline;
         drop(headers);
@@ -156,7 +157,7 @@ impl Grpc {
     }
 
     /// Starts the metrics of a call, and does the checks that apply to every call. Its charge is still empty.
-    fn begin(
+    async fn begin(
         &self,
         method: Method,
         headers: &HeaderMap,
@@ -171,12 +172,19 @@ impl Grpc {
         let deadline = timeout.map(|timeout| Instant::now() + timeout);
         let call = Call::new(member, remote, headers, deadline);
 
+        let mut lacks_leader = needs_leader(headers) && !member.has_leader_for(method);
+        if lacks_leader {
+            // Box this rare future, so that it does not enlarge the future of every call.
+            Box::pin(member.wait_for_election(timeout)).await;
+            lacks_leader = !member.has_leader_for(method);
+        }
+
         let admit = || -> Result<Charge> {
             if member.node.is_learner() && !method.is_for_learners() {
                 return Err(ApiError::NotSupportedForLearner.into());
             }
             call_metrics::note_version(headers, method.shape() == Shape::Unary)?;
-            if needs_leader(headers) && !member.has_leader_for(method) {
+            if lacks_leader {
                 return Err(ApiError::NoLeader.into());
             }
             if timeout == Some(Duration::ZERO) {

@@ -39,10 +39,11 @@ impl Grpc {
     where
         B: http_body::Body<Data = Bytes, Error: Into<Failure>> + Send + 'static,
     {
-        let (mut metrics, call, mut charge) = match self.begin(method, &headers, timeout, remote) {
-            Ok(begun) => begun,
-            Err(status) => return super::refuse(&status),
-        };
+        let (mut metrics, call, mut charge) =
+            match self.begin(method, &headers, timeout, remote).await {
+                Ok(begun) => begun,
+                Err(status) => return super::refuse(&status),
+            };
 
         let cut = cut(&call, method, super::needs_leader(&headers));
         let encoding = Encoding::of(&headers);

@@ -153,6 +153,19 @@ impl Member {
         }
     }
 
+    /// Waits for a new leader, until one election timeout after the last one was lost. etcd's members still believe in
+    /// a dead leader for that long, so their clients do not expect "no leader" then.
+    ///
+    /// Uses at most half of the call's `timeout`, so that the client still gets the error.
+    pub(crate) async fn wait_for_election(&self, timeout: Option<Duration>) {
+        let election = self.node.timing().election;
+        let remaining = election.saturating_sub(self.node.leaderless_time());
+        let limit = timeout.map_or(remaining, |timeout| remaining.min(timeout / 2));
+
+        let mut views = self.node.leadership();
+        let _ = tokio::time::timeout(limit, views.wait_for(|view| view.is_live)).await;
+    }
+
     /// Completes after three election timeouts in a row without a leader. Ends streams that require a leader.
     pub(crate) fn leader_lost(
         self: &Arc<Member>,
