@@ -1,6 +1,7 @@
 //! What clients see while a member has no leader: during an election, or without a quorum.
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_api::error::ApiError;
@@ -106,4 +107,22 @@ async fn member_without_quorum_rejects_watches_that_require_a_leader() {
     let client = lose_quorum(&mut servers).await;
     assert_watch_is_rejected(&client).await;
     assert_watch_is_rejected(&proxy.client().await).await;
+}
+
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn snapshot_does_not_wait_for_a_leader_that_is_long_gone() {
+    let dir = TempDir::new("prompt-snapshot");
+    let mut servers = Server::start_cluster(dir.path(), 2, &[ELECTION_TIMEOUT]);
+    let client = lose_quorum(&mut servers).await;
+    // The rejection comes when the member no longer expects an election to succeed.
+    assert_watch_is_rejected(&client).await;
+
+    let first_chunk = async {
+        let chunks = client.maintenance().snapshot(None).await;
+        chunks.expect("a stream").next().await.expect("no error")
+    };
+    // A wait for the quorum would take 12 s.
+    let first_chunk = tokio::time::timeout(Duration::from_secs(10), first_chunk).await;
+    assert!(first_chunk.expect("in time").is_some());
 }

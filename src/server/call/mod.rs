@@ -274,9 +274,17 @@ impl Member {
     }
 
     /// Waits until this member has applied all earlier changes of users and roles. Without a quorum, it continues with its
-    /// own data, so that an operator can still take a backup.
+    /// own data, so that an operator can still take a backup. Only a member with authentication first waits for the
+    /// quorum to return.
     async fn update_permissions(&self, method: Method) -> Result<(), Error> {
-        let timeout = self.node.timing().election * LEADERLESS_ELECTIONS;
+        let election = self.node.timing().election;
+        let has_lost_quorum = self.node.leaderless_time() >= election;
+        let has_auth = || self.data.is_auth_enabled() || v2::is_enabled(self);
+        if has_lost_quorum && !has_auth() {
+            return Ok(());
+        }
+
+        let timeout = election * LEADERLESS_ELECTIONS;
         let newest = self.node.read_index();
         tokio::pin!(newest);
         let updated = loop {
