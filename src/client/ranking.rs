@@ -42,6 +42,7 @@ pub(super) enum Health {
     Healthy,
     /// A learner, which rejects most calls.
     Learner,
+    /// A member that has no leader, or cannot apply its entries.
     Leaderless,
     Unreachable,
 }

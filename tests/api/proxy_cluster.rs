@@ -1,5 +1,7 @@
 //! Three members behind a proxy. If one member fails, the proxy's clients notice only higher latency.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kv_api::etcdserverpb::{
@@ -9,8 +11,8 @@ use kv_client::Client;
 
 use crate::harness::client::{TIMEOUT, connect, metric, put, read_in_json, revisions, watch};
 use crate::harness::cluster::leader;
-use crate::harness::proxy::Proxy;
-use crate::harness::{Server, TempDir, eventually, eventually_within};
+use crate::harness::proxy::{NOTIFIED, Proxy, between};
+use crate::harness::{Server, TempDir, eventually, eventually_within, inject_delay};
 
 async fn calls(server: &Server, method: &str) -> f64 {
     let labels =
@@ -171,4 +173,68 @@ async fn serializable_ordering_also_applies_to_a_namespace() {
     };
     let client = client.with_timeout(Some(Duration::from_secs(1)));
     assert!(client.kv().range(request).await.is_err());
+}
+
+/// While this is switched on, it holds back the bytes in a TCP proxy.
+#[derive(Clone, Default)]
+struct Blockage(Arc<AtomicBool>);
+
+impl Blockage {
+    fn set(&self, is_on: bool) {
+        self.0.store(is_on, Ordering::SeqCst);
+    }
+
+    fn is_on(&self) -> bool {
+        self.0.load(Ordering::SeqCst)
+    }
+
+    fn hold_if(&self, is_affected: bool) {
+        while is_affected && self.is_on() {
+            inject_delay(Duration::from_millis(10));
+        }
+    }
+}
+
+/// Large packets to a follower vanish, so it gets heartbeats but no entries.
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn watches_and_reads_leave_a_member_that_gets_no_entries() {
+    let dir = TempDir::new("proxy-starved");
+    let blockages: [Blockage; 3] = Default::default();
+    let prepare = |number: usize| {
+        let mut server = Server::prepare_member(dir.path(), number, &[]);
+        let blockage = blockages[number].clone();
+        let gate = between(server.peer_port(), move |bytes| {
+            blockage.hold_if(bytes.len() > 1400)
+        });
+        server.set_advertised_peer_port(gate);
+        server
+    };
+    let servers = Server::found((0..3).map(prepare).collect());
+    let leads = leader(&servers).await;
+    let follows = (leads + 1) % 3;
+
+    // The proxy prefers the follower, because the leader is far away.
+    let near = servers[follows].client_url();
+    let far = between(servers[leads].client_port(), |_| {
+        inject_delay(Duration::from_millis(50))
+    });
+    let endpoints = format!("--endpoints={near},http://127.0.0.1:{far}");
+    let proxy = Proxy::start(dir.path(), &[&endpoints], NOTIFIED);
+    let client = proxy.client().await.with_required_leader();
+    let mut watcher = eventually("a watch at the follower", async || {
+        let watcher = watch(&client, 0).await;
+        let count = metric(&servers[follows], "etcd_debugging_mvcc_watcher_total").await;
+        (count > 0.0).then_some(watcher)
+    })
+    .await;
+
+    blockages[follows].set(true);
+    let large_key = "a".repeat(10_000);
+    let writer = connect(&servers[leads].client_url()).await;
+    let written = [put(&writer, &large_key).await, put(&writer, "a").await];
+
+    assert_eq!(revisions(&mut watcher, 2).await, written);
+    assert_eq!(read(&client).await, written[1]);
+    blockages[follows].set(false);
 }

@@ -73,6 +73,8 @@ async fn probe(channel: &Channel, ranking: &Ranking, connection: Connection) -> 
     let options = CallOptions {
         deadline: Some(start + PROBE_TIMEOUT),
         token: channel.probe_token.token(),
+        // A member that cannot follow its leader still names it in its status, but rejects such a call.
+        require_leader: true,
         ..CallOptions::default()
     };
     let request = StatusRequest {};
@@ -80,6 +82,9 @@ async fn probe(channel: &Channel, ranking: &Ranking, connection: Connection) -> 
 
     let (health, leader_term) = match tokio::time::timeout(PROBE_TIMEOUT, answer).await {
         Ok(Ok(status)) => read(&status),
+        Ok(Err(status)) if ApiError::from_status(&status) == Some(ApiError::NoLeader) => {
+            (Health::Leaderless, None)
+        }
         Ok(Err(status)) if is_refusal(&status) => (Health::Healthy, None),
         Ok(Err(_)) | Err(_) => return unreachable_probe(),
     };
