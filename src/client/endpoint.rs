@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::header::HOST;
 use http::{HeaderValue, Uri};
 use http_body::Frame;
@@ -18,6 +19,7 @@ use kv_api::error::{Detailed, Unlisted};
 use kv_net::tls::{self, Summary};
 use kv_net::{Address, Dialer, Page, Stream, Target};
 use tokio::io::BufReader;
+use tokio::sync::Notify;
 use tonic::Status;
 use tonic::body::Body;
 
@@ -102,7 +104,7 @@ impl Endpoint {
         self.dialer.send(&self.target, request).await
     }
 
-    /// Opens a connection. The returned future resolves with the reason when the connection ends.
+    /// Opens a connection.
     ///
     /// With TLS 1.3 a server rejects a client certificate only after the client has completed the handshake. So a
     /// connection counts as open when the server has sent its first bytes.
@@ -113,7 +115,7 @@ impl Endpoint {
         &self,
         keepalive: Keepalive,
         stream_window_bytes: u32,
-    ) -> Result<(Connection, impl Future<Output = Problem> + use<>), Problem> {
+    ) -> Result<Dialled, Problem> {
         let stream = self.dialer.connect(&self.target, true).await;
         let stream = stream.map_err(|error| self.unreached(&error))?;
         let peer = self.peer(&stream);
@@ -121,6 +123,7 @@ impl Endpoint {
         let stream = BufReader::with_capacity(READ_BYTES, stream);
         let (stream, greeting) = Outgoing::new(stream);
         let tls_failure = stream.tls_failure.clone();
+        let received = stream.received.clone();
 
         let (send, driver) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
@@ -160,7 +163,7 @@ impl Endpoint {
                 known: problem.known.or(Some(Cause::Tls(tls::Cause::Closed))),
                 ..problem
             }),
-            _ = greeting => Ok((connection, ended)),
+            _ = greeting => Ok(Dialled { connection, ended, received }),
         }
     }
 
@@ -187,6 +190,16 @@ impl Endpoint {
         };
         Problem { known, ..problem }
     }
+}
+
+/// A new connection, and the means to monitor it.
+pub(super) struct Dialled {
+    pub(super) connection: Connection,
+    /// Resolves with the reason when the connection ends. If this is dropped, the connection accepts no more calls, and
+    /// closes after the running ones.
+    pub(super) ended: BoxFuture<'static, Problem>,
+    /// Notified whenever bytes arrive.
+    pub(super) received: Arc<Notify>,
 }
 
 /// The prefix that gRPC for Go gives to a failed lookup or connection attempt.

@@ -105,7 +105,7 @@ pub struct Config {
     /// [`Config::only`].
     pub trusted_urls: Vec<String>,
     /// If true, the client probes the servers periodically, to send writes to the leader and reads to the nearest
-    /// server.
+    /// server. It also replaces silent connections.
     pub ranks_endpoints: bool,
     /// If true, the client logs a warning for each failed attempt of a call.
     pub logs_failures: bool,

@@ -1,4 +1,7 @@
 //! Keeps one server connected: a task dials it, waits for the connection to end, and dials again with backoff.
+//!
+//! A firewall can drop a connection without closing it. So if the server is probed, a silent connection is replaced once
+//! a new one has opened. Reads and streams move to the new one. Writes finish on the old one, which may only be slow.
 
 use std::io;
 use std::sync::Arc;
@@ -7,12 +10,12 @@ use std::time::Duration;
 use kv_runtime::task;
 use kv_runtime::task::Task;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
-use tracing::debug;
+use tracing::{debug, info};
 
 use crate::Config;
-use crate::endpoint::{Connection, DIALING, Endpoint, Keepalive, Problem};
+use crate::endpoint::{Connection, DIALING, Dialled, Endpoint, Keepalive, Problem};
 use crate::ranking::Ranking;
 
 /// Timeout for one dial.
@@ -30,6 +33,16 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// Range of the random factor for each pause, so that clients do not all reconnect at the same moment.
 const JITTER: (f64, f64) = (0.8, 1.2);
 
+/// A connection is silent if no byte arrives for this long. Probes are at most 1.5 s apart. A lease of 5 s survives an
+/// interruption of 3.3 s.
+const SILENT_AFTER: Duration = Duration::from_secs(2);
+
+/// The pause after bytes have arrived, so that a busy connection does not wake its task for each read.
+const SILENCE_CHECK_PAUSE: Duration = Duration::from_millis(100);
+
+/// How long a silent connection may still answer after a new one has opened. A server that was busy answers both at once.
+const LATE_ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// One endpoint and the task that keeps it connected.
 pub(super) struct Node {
     pub(super) endpoint: Endpoint,
@@ -45,16 +58,18 @@ impl Node {
         changed: &Arc<watch::Sender<()>>,
     ) -> Arc<Node> {
         let slot = Arc::<Slot>::default();
-        let task = keep_connected(
-            endpoint.clone(),
-            (config.keepalive, config.stream_window_bytes),
-            slot.clone(),
-            changed.clone(),
-        );
+        let connector = Connector {
+            endpoint: endpoint.clone(),
+            keepalive: config.keepalive,
+            stream_window_bytes: config.stream_window_bytes,
+            is_probed: config.ranks_endpoints,
+            slot: slot.clone(),
+            changed: changed.clone(),
+        };
         Arc::new(Node {
             endpoint,
             slot,
-            _task: task::spawn("keep connected", task),
+            _task: task::spawn("keep connected", connector.run()),
         })
     }
 
@@ -136,58 +151,108 @@ impl State {
     }
 }
 
-/// Keeps one endpoint connected until aborted.
-async fn keep_connected(
+/// The task that keeps one endpoint connected.
+struct Connector {
     endpoint: Endpoint,
-    (keepalive, stream_window_bytes): (Keepalive, u32),
+    keepalive: Keepalive,
+    stream_window_bytes: u32,
+    is_probed: bool,
     slot: Arc<Slot>,
     changed: Arc<watch::Sender<()>>,
-) {
-    let mut failures = 0;
-    let mut was_connected = false;
-    loop {
-        let dialled =
-            tokio::time::timeout(DIAL_TIMEOUT, endpoint.dial(keepalive, stream_window_bytes)).await;
-        let problem = match dialled {
-            Ok(Ok((mut connection, ended))) => {
-                connection.ranking = slot.ranking.clone();
-                slot.state.lock().record_connection(connection);
-                was_connected = true;
-                changed.send_replace(());
+}
 
-                let since = Instant::now();
-                let reason = ended.await;
-                slot.state.lock().connection = None;
-                failures = if since.elapsed() > STABLE_AFTER {
-                    0
-                } else {
-                    failures + 1
-                };
-                reason
-            }
-            Ok(Err(problem)) => {
-                failures += 1;
-                problem
-            }
-            Err(_) => {
-                failures += 1;
-                let address = endpoint.target.address.authority();
-                let cause = format!("dial tcp {address}: i/o timeout");
-                Problem::new(DIALING, io::ErrorKind::TimedOut, cause)
-            }
-        };
+impl Connector {
+    async fn run(self) {
+        let mut failures = 0;
+        let mut was_connected = false;
+        loop {
+            let problem = match self.dial().await {
+                Ok(dialled) => {
+                    was_connected = true;
+                    let since = Instant::now();
+                    let reason = self.serve(dialled).await;
+                    self.slot.state.lock().connection = None;
+                    failures = if since.elapsed() > STABLE_AFTER {
+                        0
+                    } else {
+                        failures + 1
+                    };
+                    reason
+                }
+                Err(problem) => {
+                    failures += 1;
+                    problem
+                }
+            };
 
-        debug!(
-            endpoint = endpoint.text,
-            problem = problem.cause,
-            "no connection"
-        );
-        // A server that was connected before is expected to return, so its errors do not count as a refusal.
-        let kind = (!was_connected).then_some(problem.kind);
-        slot.state.lock().record_failure(problem, kind);
+            debug!(
+                endpoint = self.endpoint.text,
+                problem = problem.cause,
+                "no connection"
+            );
+            // A server that was connected before is expected to return, so its errors do not count as a refusal.
+            let kind = (!was_connected).then_some(problem.kind);
+            self.slot.state.lock().record_failure(problem, kind);
 
-        if failures > 0 {
-            tokio::time::sleep(backoff(failures)).await;
+            if failures > 0 {
+                tokio::time::sleep(backoff(failures)).await;
+            }
+        }
+    }
+
+    async fn dial(&self) -> Result<Dialled, Problem> {
+        let dial = self.endpoint.dial(self.keepalive, self.stream_window_bytes);
+        let dialled = tokio::time::timeout(DIAL_TIMEOUT, dial).await;
+        dialled.unwrap_or_else(|_| {
+            let address = self.endpoint.target.address.authority();
+            let cause = format!("dial tcp {address}: i/o timeout");
+            Err(Problem::new(DIALING, io::ErrorKind::TimedOut, cause))
+        })
+    }
+
+    /// Offers a connection to calls, and then its replacements. Returns why the last one has ended.
+    async fn serve(&self, mut dialled: Dialled) -> Problem {
+        loop {
+            let Dialled {
+                mut connection,
+                ended,
+                received,
+            } = dialled;
+            connection.ranking = self.slot.ranking.clone();
+            self.slot.state.lock().record_connection(connection);
+            self.changed.send_replace(());
+
+            dialled = tokio::select! {
+                problem = ended => return problem,
+                replacement = self.replacement(&received), if self.is_probed => replacement,
+            };
+            // `ended` is dropped, so the calls that fail over cannot use the old connection again.
+            self.slot.ranking.mark_replaced();
+            info!(
+                endpoint = self.endpoint.text,
+                "replaced a silent connection"
+            );
+        }
+    }
+
+    /// Returns a new connection that has opened while the current one was silent.
+    async fn replacement(&self, received: &Notify) -> Dialled {
+        loop {
+            let dial_later = async {
+                tokio::time::sleep(SILENT_AFTER).await;
+                let dialled = self.dial().await;
+                tokio::time::sleep(LATE_ANSWER_TIMEOUT).await;
+                dialled
+            };
+
+            tokio::select! {
+                biased;
+                () = received.notified() => {}
+                dialled = dial_later => if let Ok(dialled) = dialled {
+                    return dialled;
+                },
+            }
+            tokio::time::sleep(SILENCE_CHECK_PAUSE).await;
         }
     }
 }

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 use kv_net::packet::Packet;
 use kv_net::tls::Cause;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 /// Wraps the socket of an HTTP/2 connection, and buffers its writes. In every poll, the connection must read before it
 /// writes.
@@ -24,6 +24,8 @@ pub(crate) struct Outgoing<IO> {
     is_due: bool,
     /// Notified when the server's first bytes arrive.
     greeted: Option<oneshot::Sender<()>>,
+    /// Notified whenever bytes arrive.
+    pub(super) received: Arc<Notify>,
     /// Why a read has failed, if TLS is the cause. h2 passes on only the text of the error.
     pub(super) tls_failure: Arc<OnceLock<Cause>>,
 }
@@ -36,6 +38,7 @@ impl<IO> Outgoing<IO> {
             io,
             packet: Packet::new(),
             is_due: false,
+            received: Arc::default(),
             tls_failure: Arc::default(),
             greeted: Some(greeted),
         };
@@ -100,10 +103,11 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Outgoing<IO> {
             self.tls_failure.get_or_init(|| cause);
         }
 
-        if buffer.filled().len() > before
-            && let Some(greeted) = self.greeted.take()
-        {
-            let _ = greeted.send(());
+        if buffer.filled().len() > before {
+            self.received.notify_one();
+            if let Some(greeted) = self.greeted.take() {
+                let _ = greeted.send(());
+            }
         }
         read
     }

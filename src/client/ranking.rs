@@ -65,6 +65,8 @@ pub(super) struct Ranking {
     for_writes: AtomicU8,
     /// True if pending calls should move to another server.
     should_fail_over: watch::Sender<bool>,
+    /// Notified when a silent connection to the server is replaced.
+    replaced: watch::Sender<()>,
     /// True if the server was removed from the endpoints.
     is_removed: AtomicBool,
     latency_micros: AtomicU64,
@@ -87,13 +89,22 @@ impl Ranking {
         rank.load(Ordering::Relaxed)
     }
 
-    /// Resolves when pending calls should move to another server.
-    pub(super) async fn wait_for_failover(self: Arc<Ranking>) {
-        let mut should_fail_over = self.should_fail_over.subscribe();
-        // Waiting cannot fail, because `self` owns the sender of the watch channel.
-        let _ = should_fail_over
-            .wait_for(|should_fail_over| *should_fail_over)
-            .await;
+    /// Resolves when a call that starts now should move to another server or connection.
+    pub(super) fn wait_for_failover(self: Arc<Ranking>) -> impl Future<Output = ()> + Send {
+        let mut replaced = self.replaced.subscribe();
+        async move {
+            let mut should_fail_over = self.should_fail_over.subscribe();
+            // Waiting cannot fail, because `self` owns the senders.
+            tokio::select! {
+                _ = should_fail_over.wait_for(|should_fail_over| *should_fail_over) => {}
+                _ = replaced.changed() => {}
+            }
+        }
+    }
+
+    /// Makes the pending calls fail over, because their connection was replaced.
+    pub(super) fn mark_replaced(&self) {
+        self.replaced.send_replace(());
     }
 
     /// Records that the server was removed from the endpoints, and makes its pending calls fail over.

@@ -1,7 +1,7 @@
 //! Three members behind a proxy. If one member fails, the proxy's clients notice only higher latency.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kv_api::etcdserverpb::{
@@ -237,4 +237,58 @@ async fn watches_and_reads_leave_a_member_that_gets_no_entries() {
     assert_eq!(revisions(&mut watcher, 2).await, written);
     assert_eq!(read(&client).await, written[1]);
     blockages[follows].set(false);
+}
+
+/// Starts a proxy for `server`. The blockage affects only the connections that were used before it was switched on.
+fn proxy_behind_firewall(server: &Server, dir: &TempDir) -> (Proxy, Blockage) {
+    let blockage = Blockage::default();
+    let firewall = blockage.clone();
+    // Each connection gets its own copy.
+    let is_old = OnceLock::new();
+    let port = between(server.client_port(), move |_| {
+        firewall.hold_if(*is_old.get_or_init(|| !firewall.is_on()));
+    });
+
+    let endpoints = format!("--endpoints=http://127.0.0.1:{port}");
+    (Proxy::start(dir.path(), &[&endpoints], NOTIFIED), blockage)
+}
+
+/// Keepalive pings alone would notice the loss after 16 s, when the lease has expired.
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn leases_and_watches_survive_a_silently_dropped_connection() {
+    let dir = TempDir::new("proxy-dropped");
+    let server = Server::start(dir.path(), &[]);
+    let (proxy, blockage) = proxy_behind_firewall(&server, &dir);
+    let client = proxy.client().await;
+    let mut watcher = watch(&client, 0).await;
+    let grant = LeaseGrantRequest { ttl: 6, id: 7 };
+    client.lease().grant(grant).await.expect("a lease");
+    client.lease().keep_alive_once(7).await.expect("a renewal");
+
+    blockage.set(true);
+    let renewed = client.lease().keep_alive_once(7).await;
+    renewed.expect("the lease has not expired");
+    let written = put(&client, "a").await;
+    assert_eq!(revisions(&mut watcher, 1).await, [written]);
+    blockage.set(false);
+}
+
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn write_on_a_slow_connection_succeeds_once_although_that_is_replaced() {
+    let dir = TempDir::new("proxy-slow");
+    let server = Server::start(dir.path(), &[]);
+    let (proxy, blockage) = proxy_behind_firewall(&server, &dir);
+    let client = proxy.client().await;
+    let first = put(&client, "a").await;
+
+    blockage.set(true);
+    let unblock_after_replacement = async {
+        read(&client).await;
+        blockage.set(false);
+    };
+    let (second, ()) = tokio::join!(put(&client, "a"), unblock_after_replacement);
+    assert_eq!(second, first + 1);
+    assert_eq!(read(&client).await, second);
 }

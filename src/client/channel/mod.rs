@@ -261,7 +261,7 @@ impl Channel {
             .collect()
     }
 
-    /// Resolves when a call that is safe to retry should leave this server for a healthier one. Never resolves for
+    /// Resolves when a call that is safe to retry should move to a better server or connection. Never resolves for
     /// other calls, or if endpoint ranking is disabled.
     pub(super) fn failover(
         &self,
@@ -269,10 +269,10 @@ impl Channel {
         repeatable: bool,
     ) -> impl Future<Output = Status> + Send + use<> {
         let can_fail_over = repeatable && self.config.ranks_endpoints;
-        let ranking = can_fail_over.then(|| ranking.clone());
+        let failover = can_fail_over.then(|| ranking.clone().wait_for_failover());
         async move {
-            match ranking {
-                Some(ranking) => ranking.wait_for_failover().await,
+            match failover {
+                Some(failover) => failover.await,
                 None => std::future::pending().await,
             }
             Status::from(Unlisted::ServerSilent)

@@ -25,23 +25,25 @@ pub(super) async fn run(channel: Weak<Channel>) {
             return;
         };
         let mut changed = open.changed();
-        let pause = match open.size() {
-            // A single endpoint needs no ranking.
-            1 => {
-                let servers = open.servers();
-                servers
-                    .iter()
-                    .for_each(|(only, _)| only.set_ranks(&Ranks::default()));
-                Duration::MAX
-            }
-            _ => {
-                probe_all(&open).await;
-                PROBE_INTERVAL
-            }
-        };
+        match open.size() {
+            1 => ping(&open).await,
+            _ => probe_all(&open).await,
+        }
 
         drop(open);
-        let _ = tokio::time::timeout(pause, changed.changed()).await;
+        let _ = tokio::time::timeout(PROBE_INTERVAL, changed.changed()).await;
+    }
+}
+
+/// A single server needs no ranking, but its connection must not be silent. A health check needs no user.
+async fn ping(channel: &Channel) {
+    for (ranking, connection) in channel.servers() {
+        ranking.set_ranks(&Ranks::default());
+        if let Some(connection) = connection {
+            let options = CallOptions::default();
+            let answer = channel.send_once::<()>(connection, Method::HealthCheck, &(), &options);
+            let _ = tokio::time::timeout(PROBE_TIMEOUT, answer).await;
+        }
     }
 }
 
