@@ -9,7 +9,8 @@ import tempfile
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
-from launcher import DIRECT, THREADS, TIMEOUT, Member, Ports, initial_cluster, launch, post, run, scaled, until
+# The tests import some of these names from here.
+from launcher import DIRECT, THREADS, TIMEOUT, Member, Ports, initial_cluster, launch, post, run, scaled, until  # noqa: F401
 
 KV = os.environ["KV"]
 # The server, and the tool that restores it.

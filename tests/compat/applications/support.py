@@ -9,7 +9,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 sys.path.append(str(ROOT / "tests/harness"))
-from launcher import ISOLATED, THREADS, TIMEOUT, Member, initial_cluster, launch, log_tail, run, until
+# The tests import some of these names from here.
+from launcher import ISOLATED, THREADS, TIMEOUT, Member, initial_cluster, launch, log_tail, run, until  # noqa: F401
 
 KV, ETCD = os.environ.get("KV"), os.environ.get("ETCD")
 

@@ -14,6 +14,7 @@ build() {
         (
             cd "$dir/module"
             test -e go.mod || go mod init real-etcd
+            # shellcheck disable=SC2086 # A list of words.
             go get $modules
             go build -mod=mod -o "../$name" "${program#*=}"
         )

@@ -11,7 +11,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "harness"))
 # The tests import some of these names from here.
-from launcher import THREADS, TIMEOUT, Member, Ports, initial_cluster, launch, log_tail, post, run, scaled, until
+from launcher import THREADS, TIMEOUT, Member, Ports, initial_cluster, launch, log_tail, post, run, scaled, until  # noqa: F401
 
 KV = os.path.abspath(os.environ["KV"])
 REAL = Path(os.environ["REAL_ETCD"]).absolute()
