@@ -78,19 +78,37 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y debootstrap debian-archive-keyring
       - run: sudo -E env "PATH=$PATH" make test-deploy SUITE="${{ matrix.suite }}"
 
-  applications:
+  network:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
+      - uses: actions/setup-go@v6
+        with: {go-version: "1.26", cache: false}
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: sudo apt-get update && sudo apt-get install -y iproute2 nftables openssl
+      - run: sudo -E env "PATH=$PATH" make test-long SUITE=network
+
+  compat:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        suite: [applications, kubernetes, migration]
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-go@v6
+        with: {go-version: "1.26", cache: false}
       - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
       - uses: mamba-org/setup-micromamba@v2
         with: {micromamba-version: 2.9.0-0}
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - run: make test-compat SUITE=applications
+      - run: make test-compat SUITE="${{ matrix.suite }}"
 
   advisories:
     if: github.event_name == 'schedule'
