@@ -131,10 +131,10 @@ def _header_block(path, authority):
 class Channel:
     """One connection. Not for more than one thread."""
 
-    def __init__(self, port, timeout=60):
-        self.socket = socket.create_connection(("127.0.0.1", port), timeout=timeout)
+    def __init__(self, port, timeout=60, host="127.0.0.1"):
+        self.socket = socket.create_connection((host, port), timeout=timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.authority = f"127.0.0.1:{port}"
+        self.authority = f"{host}:{port}"
         self.buffer = bytearray()
         self.next_stream = 1
         self.send_window = 65535
@@ -147,6 +147,7 @@ class Channel:
         # Streams between `start` and `finish`.
         self.running = set()
         self.token = ""
+        self.requires_leader = False
         settings = struct.pack(">HI", INITIAL_WINDOW_SIZE, MAX_WINDOW)
         self.socket.sendall(
             PREFACE + self._frame(SETTINGS, 0, 0, settings)
@@ -187,7 +188,8 @@ class Channel:
         """Returns a new stream, and the frame with its headers."""
         stream, self.next_stream, self.stream_credit = self.next_stream, self.next_stream + 2, 0
         token = b"\x00" + _literal("token") + _literal(self.token) if self.token else b""
-        return stream, self._frame(HEADERS, END_HEADERS, stream, _header_block(path, self.authority) + token)
+        leader = b"\x00" + _literal("hasleader") + _literal("true") if self.requires_leader else b""
+        return stream, self._frame(HEADERS, END_HEADERS, stream, _header_block(path, self.authority) + token + leader)
 
     def _data(self, stream, body, last):
         self.send_window -= len(body)
