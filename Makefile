@@ -74,7 +74,7 @@ test-all: test ## Add the Rust tests that are slow, or need FUSE, user namespace
 test-compat: ## Compare with etcd: SUITE=transcripts|go-client|clients|applications|kubernetes|migration [PROXY=1]
 	@tests/run compat $(SUITE)
 
-test-long: ## Run a long test: SUITE=sim|chaos|join|crash|bit-flips|growth|quota|soak|fuzz|parsers|memory|overload|archive|injected-bugs|upgrade|threads|portable|arm
+test-long: ## Run a long test: SUITE=sim|chaos|network|join|crash|bit-flips|growth|quota|soak|fuzz|parsers|memory|overload|archive|injected-bugs|upgrade|threads|portable|arm
 	@tests/run long $(SUITE)
 
 test-console: ## Test the web console in Chromium
