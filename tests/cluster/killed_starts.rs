@@ -1,12 +1,13 @@
 //! A start that is killed after any of its syncs and renames can be repeated.
 
 use std::fs;
+use std::time::Duration;
 
 use super::join::with_one_configuration;
 use crate::harness::cluster::{count, put, save};
 use crate::harness::fuse_disk::LossyDisk;
 use crate::harness::shell::{run, text};
-use crate::harness::{Server, TempDir, block_on, eventually, wait_until};
+use crate::harness::{Server, TempDir, block_on, eventually, inject_delay, wait_until};
 
 /// One attempt, in which the disk of one member freezes after some steps.
 struct Attempt {
@@ -196,4 +197,64 @@ fn start_after_a_kill_revives_no_token() {
     server.restart();
     let answer = post(&write);
     assert!(answer.contains("invalid auth token"), "{answer}");
+}
+
+/// No later entry records that the login is committed.
+#[test]
+#[ignore = "full set: slow"]
+fn start_after_a_kill_revives_no_token_of_the_last_entry() {
+    let dir = TempDir::new("killed-last-token");
+    let mut server = Server::start(dir.path(), &["--auth-token-ttl=2", "--bcrypt-cost=4"]);
+    let url = server.client_url();
+    for words in ["user add root:pw", "auth enable"] {
+        let output = run(&format!("kv {words} --endpoints={url}"), false);
+        assert!(output.status.success(), "{}", text(&output));
+    }
+    server.stop();
+    server.restart();
+
+    // A use would renew the token, so its expiry cannot be polled.
+    let idle = || inject_delay(Duration::from_secs(4));
+    let post = |words: &str| {
+        text(&run(
+            &format!("curl -s --noproxy '*' {url}/v3/{words}"),
+            false,
+        ))
+    };
+    idle();
+    let login = post(r#"auth/authenticate -d '{"name":"root","password":"pw"}'"#);
+    let login: serde_json::Value = serde_json::from_str(&login).expect("JSON");
+    let token = login["token"].as_str().expect("a token");
+    let read = format!(r#"kv/range -H 'Authorization: {token}' -d '{{"key":"YQ=="}}'"#);
+    idle();
+    assert!(post(&read).contains("invalid auth token"));
+
+    server.kill();
+    server.restart();
+    let answer = post(&read);
+    assert!(answer.contains("invalid auth token"), "{answer}");
+}
+
+#[test]
+#[ignore = "full set: slow"]
+fn killed_member_has_its_last_old_write_without_a_quorum() {
+    let dir = TempDir::new("killed-last-write");
+    let mut servers = Server::start_cluster(dir.path(), 3, &[]);
+    let url = servers[0].client_url();
+    let kv = |words: &str| run(&format!("kv {words} --endpoints={url}"), false);
+    let idle = || inject_delay(Duration::from_secs(5));
+    idle();
+    assert!(kv("put k acknowledged").status.success());
+    idle();
+
+    servers.iter().for_each(|server| server.signal("-STOP"));
+    servers.iter_mut().for_each(Server::kill);
+
+    let db = servers[0].data_dir().join("member/snap/db");
+    let status = text(&run(
+        &format!("kv utl snapshot status {} -w fields", db.display()),
+        false,
+    ));
+    assert!(status.contains(r#""Keys" : 1"#), "{status}");
+    assert!(!status.contains("Warning"), "{status}");
 }

@@ -313,6 +313,11 @@ impl Log {
         until_durable(written).await
     }
 
+    /// Writes the commit index, which otherwise waits for the next entry.
+    pub(crate) fn write_committed(&self) {
+        self.wal.write_committed();
+    }
+
     /// Allows entries up to `index` to be evicted from memory.
     pub(crate) fn set_applied(&self, index: u64) {
         self.unapplied.store(index + 1, Ordering::Release);

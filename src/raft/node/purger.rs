@@ -53,6 +53,10 @@ impl Purger {
             if is_due || needs_space() {
                 appended = log.appended();
                 take_snapshot(&self.node).await;
+            } else {
+                // The tables of a quiet member may not be flushed for long. After a crash, it must apply its last entry
+                // again without the help of a leader.
+                log.write_committed();
             }
         }
     }

@@ -113,6 +113,15 @@ impl Wal {
         }
     }
 
+    /// Starts a write for the queued commit index, if there is one.
+    pub fn write_committed(&self) {
+        let mut queue = self.shared.queue.lock();
+        if let Some(committed) = queue.committed.take() {
+            let request = Request::without_callback(Record::Committed(committed));
+            self.shared.submit(queue, request);
+        }
+    }
+
     /// Queues the removal of every entry after `last` (all of them if `None`).
     pub fn truncate_after(&self, last: Option<Position>) {
         let mut queue = self.shared.reserve(RECORD_BYTES);
