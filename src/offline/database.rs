@@ -76,16 +76,21 @@ impl Database {
 
         // The replay locks the directory itself.
         drop(member);
-        if let Some(replayed) = Replayed::open(snap) {
-            return Ok(Database::Replayed(replayed.into()));
+        let replayed = Replayed::open(snap);
+        let is_whole =
+            |replayed: &Replayed| replayed.member.committed >= replayed.member.last.index;
+        if !replayed.as_ref().is_some_and(is_whole) {
+            kv_cmdline::remark(format_args!(
+                "Warning: the write-ahead log in {} may have changes that are not in this database yet. To include them, \
+                 start and stop the member once, with --force-new-cluster if the other members are lost.",
+                log.display()
+            ));
         }
 
-        kv_cmdline::remark(format_args!(
-            "Warning: the write-ahead log in {} may have changes that are not in this database yet. To include them, start \
-             and stop the member once, with --force-new-cluster if the other members are lost.",
-            log.display()
-        ));
-        MemberTables::open(snap, timeout).map(Database::Member)
+        match replayed {
+            Some(replayed) => Ok(Database::Replayed(replayed.into())),
+            None => MemberTables::open(snap, timeout).map(Database::Member),
+        }
     }
 
     /// Verifies the SHA-256 digest at the end of the file.
@@ -274,12 +279,12 @@ impl MemberTables {
     }
 }
 
-/// The state of a stopped member after the last entry of its log.
+/// The state of a stopped member after the last entry that its log records as committed.
 pub struct Replayed {
     machine: Machine,
     view: Box<dyn View + Send + Sync>,
     /// Holds the directory lock.
-    _member: StoppedMember,
+    member: StoppedMember,
 }
 
 impl Replayed {
@@ -291,11 +296,11 @@ impl Replayed {
 
         let data_dir = snap.parent()?.parent()?;
         let member = StoppedMember::open(data_dir, None).ok()?;
-        let (machine, view, _) = member.load().ok()?;
+        let (machine, view, _) = member.load(member.committed).ok()?;
         Some(Replayed {
             machine,
             view: Box::new(view),
-            _member: member,
+            member,
         })
     }
 }

@@ -93,7 +93,7 @@ impl Export {
         }
 
         let bar = progress::time(globals.voice, format!("reading {}", self.data_dir));
-        let (machine, view, bytes) = member.load()?;
+        let (machine, view, bytes) = member.load(member.last.index)?;
         bar.finish_and_clear();
 
         if machine.cluster.members().len() > 1 && self.log_end.is_empty() {

@@ -52,9 +52,10 @@ fn an_export_has_the_writes_that_are_only_in_the_log() {
         printed.contains("Exported revision 5: 1 keys, 1 leases, 1 users"),
         "{printed}"
     );
+    // A copy of the tables has no log that the command would apply.
     let status = shell(
         &server,
-        "kv utl snapshot status data/member/snap/db -w fields",
+        "cp -R data/member/snap tables; kv utl snapshot status tables/db -w fields",
     );
     assert!(
         status.contains(r#""Revision" : 3"#),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use kv_base::{Fault, tables};
 use kv_storage::disk::{DirLock, Disk, is_missing};
 use kv_storage::tables::{check_format, successor};
-use tracing::{info, warn};
+use tracing::warn;
 
 use crate::log::entry;
 use crate::log::entry::LogId;
@@ -24,6 +24,8 @@ pub(crate) struct DataDir {
     pub(crate) has_log: bool,
     /// True if the member already has tables. They are created after the log.
     pub(crate) has_data: bool,
+    /// True if the member's directory existed before.
+    pub(crate) has_member: bool,
     pub(crate) lock: Arc<DirLock>,
 }
 
@@ -31,7 +33,8 @@ impl DataDir {
     /// Creates missing directories, and takes the lock. `wal` is the log's directory, if that is elsewhere.
     pub(crate) fn open(disk: &dyn Disk, path: &Path, wal: Option<&Path>) -> Result<DataDir, Fault> {
         let (member, wal, snap) = member_dirs(path, wal);
-        log_contents(path, &names(disk, path)?);
+        let names = names(disk, path)?;
+        log_contents(path, &names);
         check_format(disk, &snap)?;
 
         // Create the log's directory first: if that fails, nothing else has been created.
@@ -48,6 +51,7 @@ impl DataDir {
         disk.sync_dir(&member)?;
 
         Ok(DataDir {
+            has_member: names.iter().any(|name| name == "member"),
             has_log: has_log(disk, &wal)?,
             has_data: has_data(disk, &snap)?,
             member,
@@ -120,14 +124,6 @@ fn names(disk: &dyn Disk, dir: &Path) -> tables::Result<Vec<String>> {
 
 /// Logs what etcd logs about the `names` in the data directory.
 fn log_contents(path: &Path, names: &[String]) {
-    if names.iter().any(|name| name == "member") {
-        info!(
-            data_dir = %path.display(),
-            dir_type = "member",
-            "server has already been initialized"
-        );
-    }
-
     let ours = ["member", "fixtures", LOST_AND_FOUND, "imported"];
     for name in names.iter().filter(|name| !ours.contains(&name.as_str())) {
         warn!(

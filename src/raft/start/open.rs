@@ -51,6 +51,13 @@ impl Opened {
     pub(crate) fn open(options: &Options, environment: &Environment) -> Result<Opened, Fault> {
         let disk = &environment.disk;
         let dir = DataDir::open(&**disk, &options.data_dir, options.wal_dir.as_deref())?;
+        if dir.has_member {
+            info!(
+                data_dir = %options.data_dir.display(),
+                dir_type = "member",
+                "server has already been initialized"
+            );
+        }
         if !dir.has_log && dir.has_data {
             return Err(lost_log(options, &**disk, &dir));
         }

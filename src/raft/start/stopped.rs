@@ -29,6 +29,8 @@ pub struct StoppedMember {
     pub identity: Identity,
     /// The last entry of the log.
     pub last: Position,
+    /// The index of the last entry that the log records as committed.
+    pub committed: u64,
     purged: Option<Position>,
     wal: Wal,
     dir: DataDir,
@@ -57,6 +59,12 @@ impl StoppedMember {
         };
         let (wal, found) = Wal::open(Arc::new(RealDisk), &dir.wal, options, Box::new(|_| {}))?;
 
+        let committed = found
+            .committed
+            .as_deref()
+            .map(entry::decode_log_id)
+            .transpose();
+        let committed = committed.map_err(|error| Fault::damaged("the log", error.to_string()))?;
         let last = found.last.max(found.purged);
         Ok(StoppedMember {
             identity: Identity {
@@ -64,14 +72,15 @@ impl StoppedMember {
                 member_id: found.member_id,
             },
             last: last.ok_or_else(|| refused("its log is empty; use another member"))?,
+            committed: committed.map_or(0, |id| id.index()),
             purged: found.purged,
             wal,
             dir,
         })
     }
 
-    /// Returns the state after the last entry of the log, its revisions, and about how many bytes its tables have.
-    pub fn load(&self) -> Result<(Machine, impl View + use<>, u64), Fault> {
+    /// Returns the state with the log applied up to index `end`, its revisions, and about how many bytes its tables have.
+    pub fn load(&self, end: u64) -> Result<(Machine, impl View + use<>, u64), Fault> {
         let snap = &self.dir.snap;
         let was_replaced = successor::recover(&RealDisk, snap)?;
         let tables = Tables::open_offline(snap)?;
@@ -96,8 +105,9 @@ impl StoppedMember {
             memory: Memory::default(),
         };
         let next = |machine: &Machine| machine.applied().map_or(0, |applied| applied.index + 1);
-        while next(&machine) <= self.last.index {
-            for record in self.read(next(&machine))? {
+        while next(&machine) <= end.min(self.last.index) {
+            let records = self.read(next(&machine))?;
+            for record in records.into_iter().take_while(|record| record.index <= end) {
                 let writes = apply_entry(&mut machine, &view, &record)?;
                 view.memory.commit(&writes);
             }
