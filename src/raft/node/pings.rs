@@ -47,7 +47,8 @@ impl Node {
                 Some((id, answer, took)) = answers.next() => {
                     asked.remove(&id);
                     self.handle_ping_result(id, answer, took);
-                    if !self.peers().is_active(id) || self.peers().has_fault(id) {
+                    let is_heard = self.peers().reports(id, |pong| !pong.unanswered);
+                    if !is_heard || self.peers().has_fault(id) {
                         next = next.min(Instant::now() + RETRY_INTERVAL);
                     }
                 }

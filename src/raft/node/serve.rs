@@ -41,7 +41,7 @@ use crate::peers::introduction::{Receiver, Rejection};
 use crate::peers::link::{Answer, Ask};
 use crate::peers::message;
 use crate::peers::sender::CHUNK_TIMEOUT;
-use crate::peers::wire::{Arrival, Frames, RECEIPT, Wire, send, write_frame};
+use crate::peers::wire::{Arrival, Frames, MAX_PACKET_BYTES, RECEIPT, Wire, send, write_frame};
 use crate::propose;
 
 /// The maximum number of requests in progress on one connection. At this limit, no further requests are read. The limit
@@ -54,9 +54,6 @@ const MAX_CLIENT_REQUESTS: usize = 4096;
 
 /// While a long frame arrives, or reading is paused, the sender gets a receipt at least this often.
 const MAX_RECEIPT_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The size of a jumbo frame of Ethernet.
-const MAX_PACKET_BYTES: usize = 9000;
 
 /// Writes a join to the administrative log. It gets a description of the joiner, and the reason if that was rejected.
 pub type LogJoin = Box<dyn Fn(&str, Result<(), &str>) + Send + Sync>;
@@ -403,6 +400,7 @@ impl<L: LeaseService> Connection<L> {
             }
             Ask::SavedTerm(_) => Answer::SavedTerm(node.log().saved_term()),
             Ask::Ping(_) => Answer::Pong(node.pong(self.from)),
+            Ask::Echo(bytes) => Answer::Echo(bytes),
             Ask::Removed(_) => {
                 node.0.removed.cancel();
                 Answer::Pong(node.pong(self.from))

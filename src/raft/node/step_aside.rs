@@ -23,8 +23,8 @@ use super::Node;
 /// they have no leader.
 const CUT_OFF_AFTER: u32 = 3;
 
-/// Any other pause ends after this time, and the leader then sends for as long. Only that shows whether entries get
-/// through again.
+/// A pause for a better leader ends after this time, and this one then sends for as long. Only that shows whether entries
+/// get through again, and the better leader may need them to get this member's vote.
 const PAUSE: u32 = 3;
 
 /// A member abstains for this long after it has stepped aside, because the next leaders may fail in the same way.
@@ -62,12 +62,15 @@ impl StepAside {
             self.since = None;
         }
 
+        if view.leads {
+            voters.test_remaining_links();
+        }
+
         let period = |since| now.saturating_sub(since).div_duration_f64(PAUSE * election) as u64;
-        let makes_way = self
-            .since
-            .is_some_and(|since| period(since).is_multiple_of(2));
-        let is_cut_off = view.leads && !voters.most(|id| voters.responds(id, CUT_OFF_AFTER));
-        let pauses = makes_way || is_cut_off;
+        let pauses = match self.since {
+            Some(since) => period(since).is_multiple_of(2),
+            None => view.leads && !voters.most(|id| voters.responds(id, CUT_OFF_AFTER)),
+        };
         let paused_term = if pauses { view.term } else { 0 };
         let was_paused = node
             .links()
@@ -137,6 +140,25 @@ impl Voters<'_> {
             |id: u64| id != own && self.responds(id, 1) && self.most(|to| reaches(id, to));
 
         !self.most(|id| self.works(id)) && self.ids.iter().any(|id| could_lead(*id))
+    }
+
+    /// If the large writes of one follower do not arrive, the log gets no large entry, and the other links seem to work.
+    /// A test shows whether the fault is at that follower, or at this leader.
+    fn test_remaining_links(&self) {
+        let peers = self.node.peers();
+        if !self
+            .ids
+            .iter()
+            .any(|id| peers.reports(*id, |pong| pong.unanswered))
+        {
+            return;
+        }
+
+        for id in &self.ids {
+            if peers.is_active(*id) && self.works(*id) {
+                self.node.links().test_large_packets(*id);
+            }
+        }
     }
 
     fn log_broken_links(&self) {

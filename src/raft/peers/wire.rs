@@ -69,6 +69,9 @@ const NUMBER_AT: usize = 12;
 /// The number of a response that belongs to no request. It tells the sender that its bytes arrive.
 pub(crate) const RECEIPT: u64 = u64::MAX;
 
+/// The MTU of a network with jumbo frames. A longer message fills at least one packet on any network.
+pub(crate) const MAX_PACKET_BYTES: usize = 9000;
+
 /// The size limit of a frame. A longer frame counts as damaged, because a log entry is never much larger than the
 /// largest client request.
 const MAX_FRAME_BYTES: usize = 1 << 30;

@@ -353,3 +353,37 @@ async fn forwarded_write_is_applied_once_if_its_request_or_response_is_lost() {
     })
     .await;
 }
+
+/// The centre needs the vote of the old leader, and so first needs its last entry.
+#[tokio::test(start_paused = true)]
+async fn cut_off_leader_passes_its_log_to_the_only_possible_successor() {
+    with_members(5, async |router, leader, followers| {
+        router.set(|_| Some(Fate::Hang));
+        let write = leader.propose(put("k", "v"), Caller::default());
+        write.await.expect_err("there is no quorum");
+        router.set(|_| Some(Fate::Reset));
+        inject_delay_async(SECOND).await;
+
+        let centre = id(&followers[0]);
+        let ends = [id(leader), id(&followers[1])];
+        router.set(move |packet| {
+            let works = packet.touches(centre) && ends.iter().any(|end| packet.touches(*end));
+            (!works).then_some(Fate::Reset)
+        });
+
+        let took = outage(&followers[0], 1).await;
+        assert!(took < 20 * SECOND, "{took:?}");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_that_receives_no_large_writes_is_replaced_if_one_follower_writes() {
+    with_members(3, async |router, leader, followers| {
+        lose_large_packets(router, leader);
+
+        let took = outage(&followers[0], 3000).await;
+        assert!(took < 10 * SECOND, "{took:?}");
+    })
+    .await;
+}
