@@ -16,8 +16,9 @@ use kv_runtime::telemetry::raw;
 use tracing::warn;
 
 use super::Node;
+use crate::peers::link::DEFAULT_ELECTION;
 
-// All these times are in election timeouts.
+// All these times are in election timeouts, or in seconds if those are longer.
 
 /// If no majority has responded for this long, the leader pauses until one does. Its remaining followers then report that
 /// they have no leader.
@@ -46,7 +47,7 @@ impl StepAside {
     pub(super) fn check(&mut self, node: &Node) -> bool {
         let view = node.view();
         let now = node.clock().uptime();
-        let election = node.timing().election;
+        let election = node.timing().election.max(DEFAULT_ELECTION);
         let voters = Voters {
             node,
             ids: node.raft().voter_ids().collect(),
@@ -107,11 +108,11 @@ impl Voters<'_> {
     /// Returns true if the voter has answered a ping within so many election timeouts.
     fn responds(&self, id: u64, elections: u32) -> bool {
         let node = self.node;
-        // A live leader may ping less often than that.
+        // While heartbeats are answered, a ping that is only late proves nothing.
         if id == node.identity().member_id || (node.has_leader() && node.peers().is_active(id)) {
             return true;
         }
-        let limit = elections * node.timing().election;
+        let limit = elections * node.timing().election.max(DEFAULT_ELECTION);
         node.peers()
             .has_answered_within(id, limit, node.clock().uptime())
     }

@@ -41,8 +41,8 @@ const SEPARATE_SILENCE: u32 = 6;
 /// A link is broken once it has failed for this many election timeouts. The restart of a sidecar proxy takes less.
 const BROKEN_AFTER: u32 = 2;
 
-/// The last two limits do not shrink with an election timeout below this one.
-const DEFAULT_ELECTION: Duration = Duration::from_secs(1);
+/// The last two limits do not shrink with an election timeout below this one. Nor does the interval of pings.
+pub(crate) const DEFAULT_ELECTION: Duration = Duration::from_secs(1);
 
 /// The interval between the probes that keep a link open.
 const KEEP_OPEN_INTERVAL: Duration = Duration::from_secs(2);

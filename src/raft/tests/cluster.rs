@@ -181,6 +181,7 @@ async fn large_entries_do_not_fill_the_log_while_a_member_is_partitioned() {
     const ENTRY: usize = 16 << 10;
     let (scratch, net) = (Scratch::new(), Net::default());
     let small = |options: &mut Options| {
+        long_election_timeout(options);
         options.segment_bytes = 4 * ENTRY as u64;
         options.tables.bytes = 4 * ENTRY;
         options.kept_log_bytes = 16 * ENTRY as u64;
