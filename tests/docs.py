@@ -20,7 +20,7 @@ MAX_BOOK_WORDS = 30_000
 MAX_README_WORDS = 800
 # Programs write these pages, so their words do not count.
 GENERATED = {DOCS / "performance.md"} | {
-    DOCS / f"reference/{name}.md" for name in ["commands", "errors", "flags", "metrics", "sizing"]
+    DOCS / f"reference/{name}.md" for name in ["commands", "errors", "flags", "metrics", "network-faults", "sizing"]
 }
 
 FENCED_CODE = re.compile(r"^ *(`{3,}).*?^ *\1 *$", re.MULTILINE | re.DOTALL)
