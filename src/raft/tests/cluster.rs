@@ -114,6 +114,8 @@ async fn proposals_survive_leader_failure_and_apply_exactly_once() {
     }
 }
 
+/// Time is simulated. On a busy machine, the first request for a vote can take longer than the second voter waits. Both
+/// then campaign, and the split vote costs up to an election timeout.
 #[tokio::test(start_paused = true)]
 async fn stopped_leader_is_replaced_before_the_election_timeout() {
     SimScheduler::set(Some(SimScheduler::new(|| Duration::ZERO)));
