@@ -125,22 +125,37 @@ def quiet_watch(trial):
         measure(trial, "watch", [leader, follower], "quiet", follower.pid, trial.size(2, 30))
 
 
-def nodes(trial):
-    """the most nodes of Kubernetes with a p99 under 100 ms, and watchers under a second behind"""
+def updates(trial):
+    """the most updates per second in a model of Kubernetes, with a p99 under 100 ms and watchers under a second behind"""
 
-    def holds(count):
-        with members(trial, 2) as cluster, contextlib.suppress(Failed):
-            result = load(cluster, "nodes", count, trial.size(1000, 10_000))
-            print(f"    {count} nodes: {result}", flush=True)
-            return result["p99"] < 0.1 and result["lag"] < 1 and not result["failed"]
-        return False
+    def holds(rate):
+        with members(trial, 2) as cluster:
+            try:
+                result = load(cluster, "updates", rate, trial.size(2000, 10_000))
+            except Failed as error:
+                # An overloaded server may fail a list or the compaction.
+                print(f"    {rate}/s: {error}", flush=True)
+                return False
 
-    low, high = 1000, 256_000
-    while high > low * trial.size(20, 1.2):
-        middle = int(round((low * high) ** 0.5, -2))
-        low, high = (middle, high) if holds(middle) else (low, middle)
-    trial.record("count", low if low > 1000 or holds(low) else 0)
+        print(f"    {rate}/s: {result}", flush=True)
+        is_in_time = trial.args.quick or (result["p99"] < 0.1 and result["lag"] < 1)
+        return is_in_time and result["compacted"] > 0 and not result["failed"]
+
+    # The range grows with the machine. Five steps narrow it to 15 %.
+    lowest = trial.size(10, 75 * os.cpu_count())
+    low = lowest
+    high = lowest * 64
+    for _ in range(trial.size(1, 5)):
+        middle = round((low * high) ** 0.5)
+        if holds(middle):
+            low = middle
+        else:
+            high = middle
+
+    if low == lowest and not holds(low):
+        raise Failed(f"the cluster does not sustain {low} updates per second")
+    trial.record("rate", low)
 
 
 # Each scenario, and how often it runs on each server.
-PAIRS = {distance: 3, slow_disk: 3, catch_up: 3, one_connection: 3, quiet_watch: 1, nodes: 3}
+PAIRS = {distance: 3, slow_disk: 3, catch_up: 3, one_connection: 3, quiet_watch: 1, updates: 3}

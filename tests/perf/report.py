@@ -178,12 +178,12 @@ def performance(results, figures):
     )
     heads, production = ("measure", "etcd", "kv", "kv ÷ etcd"), list(rows.production(results))
     yield "For a rate, more is better. For a time or a size, less is better."
-    yield from nodes(results)
+    yield from model(results)
     yield "## With distance and TLS"
     yield paragraph("""
         Three members and etcd's Go client use mutual TLS. A relay delays the traffic between the members, and does not limit its
         bandwidth. The rates are those of 100 clients on one connection. Where they wait only for the network, both servers are equal.""")
-    yield table(heads, map(cells, production[1:]))
+    yield table(heads, map(cells, production))
     yield "## Where etcd wins"
     lost = [row for row in production + rows.LOOPBACK if row.etcd_wins(results)]
     yield table(heads, map(cells, lost)) if lost else "etcd has won no measure of this run."
@@ -204,22 +204,19 @@ def performance(results, figures):
     yield from method(results)
 
 
-def nodes(results):
-    etcd, kv = (results.get("nodes.count", server) for server in SERVERS)
-    if not kv:
+def model(results):
+    if not results.get("updates.rate"):
         return
-    yield "## How many nodes a cluster holds"
-    yield paragraph(f"""
-        **kv holds {show(kv, digits=2)} nodes of Kubernetes on this machine, and etcd {show(etcd, digits=2)}.** This is a model, not a real
-        Kubernetes. Each node renews a lease object every 10 s with a guarded update. Each 100 nodes update one of 2,000 pods of 16 KiB
-        per second. Three watchers get all changes with their previous values. In each run of 10 s, the pods are listed twice in pages, and
-        the history is compacted. A count holds if the p99 of the updates is under 100 ms, and no watcher is a second behind. The three
-        members use mutual TLS, and have a round trip of 2 ms. The search ends within 20 %.""")
-    cores = results.raw["machine"]["cores"] * 100_000 / kv
-    yield paragraph(f"""
-        By calculation, 100,000 nodes make 11,000 updates and 21 MB per second. Each member writes that twice, and each watcher receives
-        it twice. Five minutes of history take 6.4 GB, so the quota must be raised. In proportion, the members and their clients would
-        need {show(cores, digits=2)} such cores together.""")
+
+    yield "## A model of a large Kubernetes"
+    yield paragraph("""
+        Ten of eleven guarded updates renew a lease object of 500 bytes. The others change one of 2,000 pods of 16 KiB. Each resource has
+        its own connections, and three watchers that also get the previous values. In each run of 10 s, other connections list the pods
+        twice, and compact the history of the first 5 s. Three members use mutual TLS, and have a round trip of 2 ms.""")
+    yield paragraph("""
+        The table has the highest rate, to within 15 %, at which the p99 of the updates is under 100 ms and no watcher is a second behind.
+        The model has no Node objects and no events, so it does not say how many nodes a cluster holds.""")
+    yield table(("etcd", "kv"), [[show(results.get("updates.rate", server), "/s") for server in SERVERS]])
 
 
 def shortfall(results, scenario, wanted):

@@ -13,7 +13,6 @@ UNITS = {
     "B": [(2**30, " GiB"), (2**20, " MiB"), (2**10, " KiB"), (1, " B")],
     "/s": [(1, "/s")],
     "%": [(0.01, " %")],
-    "nodes": [(1, "")],
     "": [(1, "")],
 }
 
@@ -73,7 +72,7 @@ def divide(value, base):
 
 @dataclass
 class Row:
-    """A measure. For a rate and for nodes, more is better. Otherwise less is."""
+    """A measure. For a rate, more is better. Otherwise less is."""
 
     title: str
     figure: str
@@ -88,12 +87,11 @@ class Row:
 
     def etcd_wins(self, results):
         etcd, kv, _ = self.values(results)
-        return None not in (etcd, kv) and (etcd > kv if self.unit in ("/s", "nodes") else etcd < kv)
+        return None not in (etcd, kv) and (etcd > kv if self.unit == "/s" else etcd < kv)
 
 
 def production(results):
     """Yields the measures of production.py, for each condition that has run."""
-    yield Row("nodes of Kubernetes", "nodes.count", "nodes")
     for scenario, condition in (("distance", "round trip"), ("slow_disk", "per sync")):
         for time in results.curve(scenario, "leader.paced.p50"):
             for title, figure, unit in WRITES:
@@ -107,6 +105,8 @@ def production(results):
     yield Row("40 lists of 5 MB on one connection: lists", "one_connection.put.rate", "/s")
     yield Row("quiet watches cancelled in 30 catch-ups", "quiet_watch.watch.failed", "")
 
+
+MODEL = [Row("model of Kubernetes: updates", "updates.rate", "/s")]
 
 WRITES = [("median put at 500/s", "paced.p50", "s"), ("puts of 1 KiB", "small.rate", "/s"), ("puts of 64 KiB", "large.rate", "/s")]
 

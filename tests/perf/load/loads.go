@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -75,31 +76,61 @@ func quiet(leader, follower *clientv3.Client, pid, rounds int) figures {
 // The objects of the model of Kubernetes. The number of pods is that of those which change.
 const leaseBytes, podBytes, pods = 500, 16 << 10, 2000
 
-// nodes runs the model of Kubernetes, with one API server for each client.
-func nodes(clients []*clientv3.Client, count int, duration time.Duration) figures {
-	renew, update := objects(clients, "leases", count, leaseBytes), objects(clients, "pods", pods, podBytes)
-	latencies, lags := &samples{}, &samples{}
-	var writers, watchers sync.WaitGroup
-	for _, client := range clients {
-		revision := must(client.Get(ctx, "revision")).Header.Revision
-		events := client.Watch(ctx, "/registry/", clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithRev(revision+1))
-		watchers.Go(func() { follow(events, lags) })
+// updates runs the model of Kubernetes at a rate per second. Each call of connect opens a new connection to each member.
+func updates(connect func() []*clientv3.Client, rate int, duration time.Duration) figures {
+	// As in an API server, each resource has its own connections. A list must not delay the updates in the client.
+	resources := map[string][]*clientv3.Client{"leases": connect(), "pods": connect()}
+	listers := connect()
+
+	podRate := rate / 11
+	leaseRate := rate - podRate
+	// Each lease is renewed every 10 s.
+	renew := objects(resources["leases"], "leases", leaseRate*10, leaseBytes)
+	update := objects(resources["pods"], "pods", pods, podBytes)
+	first := currentRevision(listers[0])
+
+	lags := &samples{}
+	var watchers sync.WaitGroup
+	for kind, clients := range resources {
+		for _, client := range clients {
+			events := client.Watch(ctx, "/registry/"+kind+"/", clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithRev(first+1))
+			watchers.Go(func() { follow(events, lags) })
+		}
 	}
-	writers.Go(func() { atRate(count/10, duration, latencies, renew) })
-	writers.Go(func() { atRate(count/100, duration, latencies, update) })
+
+	latencies := &samples{}
+	var compacted int64
+	var writers sync.WaitGroup
+	writers.Go(func() { atRate(leaseRate, duration, latencies, renew) })
+	writers.Go(func() { atRate(podRate, duration, latencies, update) })
 	writers.Go(func() {
-		revision := listPods(clients[0])
-		time.Sleep(duration / 2)
-		must(clients[0].Compact(ctx, revision))
-		listPods(clients[1])
+		halfway := time.After(duration / 2)
+		listPods(listers[0])
+		<-halfway
+
+		// The pause lets the watchers pass the revision. The compaction would cancel them otherwise.
+		compacted = currentRevision(listers[0])
+		time.Sleep(time.Second)
+		must(listers[0].Compact(ctx, compacted))
+		listPods(listers[1])
 	})
 	writers.Wait()
-	must(clients[0].Put(ctx, "/registry/end", stamped(8)))
+
+	for kind, clients := range resources {
+		must(clients[0].Put(ctx, "/registry/"+kind+"/end", stamped(8)))
+	}
 	watchers.Wait()
+
 	result := latencies.figures()
 	result["lag"] = lags.figures()["max"]
 	result["failed"] += lags.failed
+	// Each update replaces one version, which the compaction deletes.
+	result["compacted"] = float64(compacted - first)
 	return result
+}
+
+func currentRevision(client *clientv3.Client) int64 {
+	return must(client.Get(ctx, "revision")).Header.Revision
 }
 
 // stamped returns a value that begins with the current time.
@@ -139,7 +170,7 @@ func follow(events clientv3.WatchChan, lags *samples) {
 	for response := range events {
 		for _, event := range response.Events {
 			lags.add(time.Unix(0, int64(binary.BigEndian.Uint64(event.Kv.Value))), nil)
-			if string(event.Kv.Key) == "/registry/end" {
+			if strings.HasSuffix(string(event.Kv.Key), "/end") {
 				return
 			}
 		}
@@ -147,13 +178,14 @@ func follow(events clientv3.WatchChan, lags *samples) {
 	lags.add(time.Now(), errors.New("the watch was cancelled"))
 }
 
-// listPods reads all pods in pages, and returns their revision.
-func listPods(client *clientv3.Client) int64 {
-	from, revision := "/registry/pods/", must(client.Get(ctx, "revision")).Header.Revision
+// listPods reads all pods in pages.
+func listPods(client *clientv3.Client) {
+	from := "/registry/pods/"
+	revision := currentRevision(client)
 	for {
 		page := must(client.Get(ctx, from, clientv3.WithRange("/registry/pods0"), clientv3.WithLimit(500), clientv3.WithRev(revision)))
 		if !page.More {
-			return revision
+			return
 		}
 		from = string(page.Kvs[len(page.Kvs)-1].Key) + "\x00"
 	}

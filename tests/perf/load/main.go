@@ -41,13 +41,18 @@ func main() {
 	if os.Args[1] == "relay" {
 		relay(time.Duration(must(strconv.Atoi(os.Args[2])))*time.Microsecond, os.Args[3:])
 	}
+
 	files := transport.TLSInfo{TrustedCAFile: os.Args[1] + "/ca.crt", CertFile: os.Args[1] + "/own.crt", KeyFile: os.Args[1] + "/own.key"}
-	var clients []*clientv3.Client
-	for endpoint := range strings.SplitSeq(os.Args[2], ",") {
-		client := must(clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, TLS: must(files.ClientConfig()), Logger: zap.NewNop()}))
-		must(client.Get(ctx, "connected"))
-		clients = append(clients, client)
+	connect := func() (clients []*clientv3.Client) {
+		for endpoint := range strings.SplitSeq(os.Args[2], ",") {
+			client := must(clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, TLS: must(files.ClientConfig()), Logger: zap.NewNop()}))
+			must(client.Get(ctx, "connected"))
+			clients = append(clients, client)
+		}
+		return clients
 	}
+	clients := connect()
+
 	number := func(at int) int { return must(strconv.Atoi(os.Args[4+at])) }
 	duration := func(at int) time.Duration { return time.Duration(number(at)) * time.Millisecond }
 	loads := map[string]func() figures{
@@ -56,7 +61,7 @@ func main() {
 		"watches": func() figures { return watches(clients[0], number(0)) },
 		"lists":   func() figures { return lists(clients[0], duration(0)) },
 		"quiet":   func() figures { return quiet(clients[0], clients[1], number(0), number(1)) },
-		"nodes":   func() figures { return nodes(clients, number(0), duration(1)) },
+		"updates": func() figures { return updates(connect, number(0), duration(1)) },
 	}
 	json.NewEncoder(os.Stdout).Encode(loads[os.Args[3]]())
 }
