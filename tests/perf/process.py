@@ -66,8 +66,20 @@ def machine(directory):
         "cores": os.cpu_count(),
         "memory": memory * 1024,
         "kernel": platform.release().partition("-")[0],
-        "disk": require_disk(directory),
+        "disk": file_system(directory),
     }
+
+
+def file_system(path):
+    """Names the file system of `path`. Without a journal, a sync writes fewer bytes."""
+    kind = require_disk(path)
+    if kind != "ext4":
+        return kind
+
+    device = os.stat(path).st_dev
+    name = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").resolve().name
+    has_journal = any(Path("/proc/fs/jbd2").glob(f"{name}-*"))
+    return "ext4 with a journal" if has_journal else "ext4 without a journal"
 
 
 def foreign_seconds():

@@ -1,16 +1,20 @@
-"""Scenarios under the conditions of production: three members, mutual TLS, distance, slow disks, and etcd's Go client."""
+"""Scenarios under the conditions of production: three members, mutual TLS, distance, slow disks, and etcd's clients."""
 
+import atexit
 import contextlib
 import functools
 import json
 import os
 import re
+import shutil
+import tempfile
 import time
 from pathlib import Path
 
 import wire
 from clusters import Cluster
 from process import Failed, Spec, launch, until
+from scenarios import PUT
 from tools import run
 
 HERE = Path(__file__).resolve().parent
@@ -18,48 +22,101 @@ FILES = HERE.parents[1] / "target/bench/load"
 # In milliseconds.
 ROUND_TRIPS = (2, 10, 30, 50)
 SLOW_SYNC = 5
+HEADLINE_CLIENTS = ["--conns=10", "--clients=100"]
+HEADLINE_REQUESTS = 30_000
 
 
 @functools.cache
 def program():
-    """Builds the load generator, and the certificate for all members and clients."""
+    """Builds the load generator."""
     FILES.mkdir(parents=True, exist_ok=True)
-    new = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
-    run(*new, "-subj", "/CN=ca", "-keyout", FILES / "ca.key", "-out", FILES / "ca.crt")
-    extensions = ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]
-    issuer = ["-CA", FILES / "ca.crt", "-CAkey", FILES / "ca.key"]
-    run(*new, *extensions, *issuer, "-subj", "/CN=own", "-keyout", FILES / "own.key", "-out", FILES / "own.crt")
     run("go", "build", "-C", HERE / "load", "-o", FILES / "load")
     return str(FILES / "load")
 
 
+@functools.cache
+def certificates():
+    """Creates one certificate for all members and clients, and returns its directory."""
+    pki = Path(tempfile.mkdtemp(prefix="kv-bench-"))
+    atexit.register(shutil.rmtree, pki)
+
+    new = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
+    run(*new, "-subj", "/CN=ca", "-keyout", pki / "ca.key", "-out", pki / "ca.crt")
+
+    extensions = ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]
+    issuer = ["-CA", pki / "ca.crt", "-CAkey", pki / "ca.key"]
+    run(*new, *extensions, *issuer, "-subj", "/CN=own", "-keyout", pki / "own.key", "-out", pki / "own.crt")
+    return pki
+
+
+def use_tls(member):
+    """Gives a member mutual TLS for peers and clients, and returns its port for peers. It is observed on its port without TLS."""
+    peer_port = member.ports.take()
+    member.peer_url = f"https://127.0.0.1:{peer_port}"
+    member.secure_url = f"https://127.0.0.1:{member.ports.take()}"
+    member.extra += [f"--listen-peer-urls={member.peer_url}", f"--listen-client-urls={member.url},{member.secure_url}"]
+
+    pki = certificates()
+    files = [f"cert-file={pki}/own.crt", f"key-file={pki}/own.key", f"trusted-ca-file={pki}/ca.crt", "client-cert-auth"]
+    member.extra += [prefix + flag for prefix in ("--", "--peer-") for flag in files]
+    return peer_port
+
+
+def secure_urls(targets):
+    return ",".join(member.secure_url for member in targets)
+
+
 @contextlib.contextmanager
 def members(trial, round_trip=0, sync=0, size=3, flags=()):
-    """Yields running members, the leader first. Each also has a port without TLS, on which it is only observed."""
+    """Yields running members, the leader first."""
     delay = ["strace", "-Df", "--seccomp-bpf", "-o/dev/null", "-etrace=fsync,fdatasync", f"-einject=fsync,fdatasync:delay_exit={sync}ms"]
     spec = Spec(trial.spec.name, delay * (sync > 0) + trial.spec.words, trial.spec.version)
-    cluster, ports = Cluster(spec, trial.directory(), size), []
-    files = [f"cert-file={FILES}/own.crt", f"key-file={FILES}/own.key", f"trusted-ca-file={FILES}/ca.crt", "client-cert-auth"]
+    cluster = Cluster(spec, trial.directory(), size)
+
+    ports = []
     for member in cluster.members:
-        relayed, peers = member.ports.take(), member.ports.take()
-        ports.append(f"{relayed}:{peers}")
-        member.peer_url = f"https://127.0.0.1:{relayed if round_trip else peers}"
-        member.secure_url = f"https://127.0.0.1:{member.ports.take()}"
-        member.extra = [f"--listen-peer-urls=https://127.0.0.1:{peers}", f"--listen-client-urls={member.url},{member.secure_url}", *flags]
-        member.extra += [prefix + flag for prefix in ("--", "--peer-") for flag in files]
-    # A sleeping connection of the relay keeps one of Go's processors.
-    relay = launch([program(), "relay", str(round_trip * 500), *ports], env=os.environ | {"GOMAXPROCS": "32"})
-    try:
-        with trial.running(cluster):
-            leader = cluster.leader()
-            yield sorted(cluster.members, key=lambda member: member is not leader)
-    finally:
-        relay.kill()
-        relay.wait()
+        peer_port = use_tls(member)
+        member.extra += flags
+        if round_trip:
+            relayed = member.ports.take()
+            member.peer_url = f"https://127.0.0.1:{relayed}"
+            ports.append(f"{relayed}:{peer_port}")
+
+    with contextlib.ExitStack() as stack:
+        if round_trip:
+            # A sleeping connection of the relay keeps one of Go's processors.
+            relay = launch([program(), "relay", str(round_trip * 500), *ports], env=os.environ | {"GOMAXPROCS": "32"})
+            stack.enter_context(relay)
+            stack.callback(relay.kill)
+
+        stack.enter_context(trial.running(cluster))
+        leader = cluster.leader()
+        yield sorted(cluster.members, key=lambda member: member is not leader)
+
+
+def headline(trial):
+    """puts and reads of etcd's benchmark, on three members with mutual TLS"""
+    total = trial.size(500, HEADLINE_REQUESTS)
+    cluster = Cluster(trial.spec, trial.directory(), 3)
+    for member in cluster.members:
+        use_tls(member)
+
+    pki = certificates()
+    flags = [f"--endpoints={secure_urls(cluster.members)}", *HEADLINE_CLIENTS]
+    flags += [f"--cacert={pki}/ca.crt", f"--cert={pki}/own.crt", f"--key={pki}/own.key"]
+
+    with trial.running(cluster), cluster.leader().channel() as channel:
+        with trial.writes(cluster, total, "put."):
+            trial.record("put.rate", trial.tools.etcd_benchmark(*flags, *PUT, f"--total={total}")["rate"])
+
+        channel.call(wire.KV + "Put", wire.put(b"key", os.urandom(256)))
+        before = cluster.cpu()
+        trial.record("read.rate", trial.tools.etcd_benchmark(*flags, "range", "key", f"--total={total}")["rate"])
+        trial.record("read.cpu", (cluster.cpu() - before) / total)
 
 
 def load(targets, *words):
-    return json.loads(run(program(), FILES, ",".join(member.secure_url for member in targets), *words))
+    return json.loads(run(program(), certificates(), secure_urls(targets), *words))
 
 
 def measure(trial, name, targets, *words):
@@ -158,4 +215,4 @@ def updates(trial):
 
 
 # Each scenario, and how often it runs on each server.
-PAIRS = {distance: 3, slow_disk: 3, catch_up: 3, one_connection: 3, quiet_watch: 1, updates: 3}
+PAIRS = {headline: 3, distance: 3, slow_disk: 3, catch_up: 3, one_connection: 3, quiet_watch: 1, updates: 3}

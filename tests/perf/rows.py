@@ -5,7 +5,10 @@ A figure is named SCENARIO.NAME. Its value is the median of all its samples.
 
 import math
 import statistics
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+# The server name of the binary of `make run`, if it is measured beside another build of kv.
+RELEASE = "kv (release)"
 
 # The multiples of each unit, from the largest.
 UNITS = {
@@ -49,20 +52,18 @@ class Results:
         numbers = sorted(int(it[1]) for it in parts if it[0] == scenario and it[1].isdigit() and it[2] == name)
         return {number: self.get(f"{scenario}.{number}.{name}", server) for number in numbers}
 
-    def without(self, scenarios):
-        return Results(self.raw | {"trials": [trial for trial in self.trials if trial["scenario"] not in scenarios]})
-
-    def distinct(self, field, server="kv"):
-        return ", ".join(dict.fromkeys(trial[field] for trial in self.trials if trial["server"] == server)) or "–"
+    def trial(self, figure, server="kv"):
+        """Returns a trial of a figure's scenario, or None. All those trials are from one run."""
+        scenario = figure.partition(".")[0]
+        return next((it for it in self.trials if it["scenario"] == scenario and it["server"] == server), None)
 
 
 def merge(runs):
-    """Combines raw results. For each scenario and server, the last run that has it counts."""
+    """Combines raw results. A run replaces its scenarios for all servers, so that no ratio compares two machines."""
     trials = []
     for run in runs:
-        replaced = {(trial["scenario"], trial["server"]) for trial in run["trials"]}
-        trials = [trial for trial in trials if (trial["scenario"], trial["server"]) not in replaced]
-        trials += [{"cpu": run["machine"]["cpu"]} | trial for trial in run["trials"]]
+        replaced = {trial["scenario"] for trial in run["trials"]}
+        trials = [trial for trial in trials if trial["scenario"] not in replaced] + run["trials"]
     return {**runs[-1], "quick": any(run["quick"] for run in runs), "trials": trials}
 
 
@@ -79,15 +80,22 @@ class Row:
     unit: str
     # The figure of etcd, if it has another name.
     etcd_figure: str = None
+    # The build of kv.
+    server: str = "kv"
 
     def values(self, results):
         """Returns the value of etcd, that of kv, and their ratio."""
-        etcd, kv = results.get(self.etcd_figure or self.figure, "etcd"), results.get(self.figure)
+        etcd, kv = results.get(self.etcd_figure or self.figure, "etcd"), results.get(self.figure, self.server)
         return etcd, kv, divide(kv, etcd)
 
     def etcd_wins(self, results):
         etcd, kv, _ = self.values(results)
         return None not in (etcd, kv) and (etcd > kv if self.unit == "/s" else etcd < kv)
+
+
+def compared(results):
+    """Returns all measures that both servers have."""
+    return [*HEADLINE, *MODEL, *production(results), *LOOPBACK]
 
 
 def production(results):
@@ -105,6 +113,14 @@ def production(results):
     yield Row("40 lists of 5 MB on one connection: lists", "one_connection.put.rate", "/s")
     yield Row("quiet watches cancelled in 30 catch-ups", "quiet_watch.watch.failed", "")
 
+
+HEADLINE = [
+    Row("three members with TLS: puts", "headline.put.rate", "/s"),
+    Row("three members with TLS: CPU per put", "headline.put.cpu", "s"),
+    Row("three members with TLS: reads", "headline.read.rate", "/s"),
+    Row("three members with TLS: CPU per read", "headline.read.cpu", "s"),
+]
+HEADLINE += [replace(row, title=f"{row.title}, `make run`", server=RELEASE) for row in HEADLINE]
 
 MODEL = [Row("model of Kubernetes: updates", "updates.rate", "/s")]
 

@@ -32,7 +32,7 @@ def at_rate(trial, server, rate):
 
 def put_rate(trial, server, total):
     with trial.writes(server, total):
-        trial.record("rate", trial.tools.preferred(server, 10, 100, *PUT, f"--total={total}")[0]["rate"])
+        trial.record("rate", trial.tools.bench(server, 10, 100, *PUT, f"--total={total}")[0]["rate"])
 
 
 def puts(trial):
@@ -87,7 +87,7 @@ def reads(trial):
     with trial.server() as server, server.channel() as channel:
         channel.call(wire.KV + "Put", wire.put(b"key", os.urandom(256)))
         before = server.cpu()
-        trial.record("rate", trial.tools.preferred(server, 10, 100, "range", "key", f"--total={total}")[0]["rate"])
+        trial.record("rate", trial.tools.bench(server, 10, 100, "range", "key", f"--total={total}")[0]["rate"])
         trial.record("cpu", (server.cpu() - before) / total)
 
 

@@ -4,6 +4,7 @@
     suite.py run --kv KV --etcd ETCD --only puts,reads --out first.json      prints a table, and writes only the raw file
     suite.py run --kv KV --etcd ETCD --only puts,reads --reuse first.json    the same, but only kv runs
     suite.py report first.json                                               writes the pages in docs/
+    suite.py report docs/performance/raw/results.json first.json             the same, and keeps the other scenarios
 
 The raw file is saved after each trial, so an interrupted run keeps its results.
 """
@@ -32,6 +33,8 @@ DIST = ROOT / "target/x86_64-unknown-linux-gnu/dist/kv"
 PAIRS = production.PAIRS | scenarios.PAIRS
 GROUPS = {"production": list(production.PAIRS), "comparison": list(scenarios.PAIRS), "scale": scale.SCENARIOS}
 SCENARIOS = {scenario.__name__: scenario for group in GROUPS.values() for scenario in group}
+# Nearly idle servers do not disturb each other.
+SIDE_BY_SIDE = [scenarios.idle]
 # If other processes use more than this share of a core, a trial gets a warning.
 DISTURBED = 0.1
 
@@ -63,7 +66,10 @@ def arguments():
     parser = argparse.ArgumentParser(description=__doc__, epilog=listing, formatter_class=argparse.RawDescriptionHelpFormatter)
     commands = parser.add_subparsers(dest="command", required=True)
     run = commands.add_parser("run", help="measure")
-    run.add_argument("--kv", type=program, default=str(DIST))
+    run.add_argument("--kv", type=program, default=str(DIST), help="the name of its directory is recorded as the build profile")
+    run.add_argument("--release", type=program, help="the binary of `make run`, which headline measures too")
+    run.add_argument("--commit", help="the commit of the binaries (default: that of this checkout)")
+    run.add_argument("--benchmark", type=program, help="etcd's load generator (default: the one beside --etcd)")
     run.add_argument("--etcd", type=program, help="without it, only kv runs")
     run.add_argument("--only", type=selection, default="production,comparison,scale", help="scenarios, or the groups production, comparison and scale")
     run.add_argument("--pairs", type=int, help="how often each scenario of the comparison runs on each server")
@@ -86,29 +92,62 @@ def spec(name, *words):
     return process.Spec(name, list(words), re.search(r"\d+\.\d+\S*", process.first_line(words[0], "--version"))[0])
 
 
+def client(scenario):
+    """Names the source of a scenario's load. No scenario has a choice of clients."""
+    if scenario is production.headline:
+        return "etcd's `benchmark`"
+    if scenario in production.PAIRS:
+        return "etcd's Go library"
+    if scenario in scale.SCENARIOS:
+        return "Python"
+    return "`kv bench` or Python"
+
+
+def find_benchmark(args):
+    path = args.benchmark or (args.etcd and Path(args.etcd).with_name("benchmark"))
+    if not path or not os.access(path, os.X_OK):
+        raise SystemExit("headline needs etcd's benchmark: put it beside --etcd, or pass --benchmark. tests/compat/migration/build.sh builds both")
+    return path
+
+
+def checkout_commit():
+    commit = process.first_line("git", "-C", str(ROOT), "describe", "--always", "--dirty", "--exclude=*", "--abbrev=12")
+    return "unknown" if " " in commit else commit
+
+
 class Run:
     def __init__(self, args):
-        self.args, self.tools = args, Tools(args.kv, args.etcd)
+        self.args = args
+        self.tools = Tools(args.kv, find_benchmark(args) if production.headline in args.only else None)
+        self.kv = spec("kv", args.kv, "server")
+        self.release = args.release and spec(rows.RELEASE, args.release, "server")
+        self.etcd = args.etcd and spec("etcd", args.etcd)
+
         args.out.parent.mkdir(parents=True, exist_ok=True)
-        self.raw = {"quick": args.quick, "machine": process.machine(args.out.parent), "flags": process.FLAGS, "trials": []}
-        self.kv, self.etcd = spec("kv", args.kv, "server"), args.etcd and spec("etcd", args.etcd)
-        commit = process.first_line("git", "-C", str(ROOT), "describe", "--always", "--dirty", "--exclude=*", "--abbrev=12")
-        self.facts = {"date": time.strftime("%Y-%m-%d"), "commit": "unknown" if " " in commit else commit, "client": self.tools.client}
-        self.facts |= {"cpu": self.raw["machine"]["cpu"], "profile": Path(args.kv).parent.name}
+        machine = process.machine(args.out.parent)
+        self.raw = {"quick": args.quick, "flags": process.FLAGS, "trials": []}
+        # Each trial has these facts, because a page can combine several runs.
+        self.facts = {"date": time.strftime("%Y-%m-%d"), "commit": args.commit or checkout_commit(), "machine": machine}
+
         earlier = args.reuse["trials"] if args.reuse else []
         self.reusable = [trial for trial in earlier if trial["server"] == "etcd" and not trial["failures"]]
-        if any(args.reuse["quick"] != args.quick or trial["client"] != self.tools.client for trial in self.reusable):
-            raise SystemExit("the run of --reuse had other sizes or another client: pass the same --etcd and --quick")
+        if any(args.reuse["quick"] != args.quick or trial["machine"]["cpu"] != machine["cpu"] for trial in self.reusable):
+            raise SystemExit("the run of --reuse had other sizes or another processor: pass the same --quick, or measure etcd again")
 
     def scenario(self, scenario):
         if scenario in scale.SCENARIOS:
-            return self.trials(scenario, self.kv)
+            self.trials(scenario, self.kv)
+            return
+
         reused = [trial for trial in self.reusable if trial["scenario"] == scenario.__name__]
         self.raw["trials"] += reused
         specs = [self.etcd, self.kv] if self.etcd and not reused else [self.kv]
+        if self.release and scenario is production.headline:
+            specs.append(self.release)
+
+        groups = [specs] if scenario in SIDE_BY_SIDE else [[it] for it in specs]
         for _ in range(self.args.pairs or (1 if self.args.quick else PAIRS[scenario])):
-            # Idle servers do not disturb each other.
-            for group in [specs] if scenario is scenarios.idle else [[it] for it in specs]:
+            for group in groups:
                 self.trials(scenario, *group)
 
     def trials(self, scenario, *specs):
@@ -129,8 +168,10 @@ class Run:
             seconds = time.perf_counter() - begun
             others = max(0, process.foreign_seconds() - foreign) / seconds
             for trial in trials:
+                profile = None if trial.spec is self.etcd else Path(trial.spec.words[0]).parent.name
                 self.raw["trials"].append({
                     "scenario": scenario.__name__, "server": trial.spec.name, "version": trial.spec.version, **self.facts,
+                    "client": client(scenario), "profile": profile,
                     "seconds": round(seconds, 1), "other_processes": round(others, 2), "figures": trial.figures, "failures": trial.failures,
                 })
             self.args.out.write_text(json.dumps(self.raw, indent=1))
@@ -146,7 +187,7 @@ def main():
         results, root = rows.Results(rows.merge(args.raw)), args.root
     else:
         run = Run(args)
-        print(f"raw results: {args.out}; client for puts and reads: {run.tools.client}", flush=True)
+        print(f"raw results: {args.out}", flush=True)
         for scenario in args.only:
             run.scenario(scenario)
         results, root = rows.Results(run.raw), args.report

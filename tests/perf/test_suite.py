@@ -2,25 +2,37 @@
 
 import unittest
 import zlib
+from argparse import Namespace
 
 import data
 import guards
 import report
 import rows
+import suite
 import tools
 import wire
 from process import Failed
 from rows import Results
 from rows import Row
 
+MACHINE = {"cores": 2, "cpu": "a CPU", "memory": 2**30, "kernel": "6", "disk": "ext4"}
+
 
 def trial(scenario, server, **figures):
-    return {"scenario": scenario, "commit": "abc", "client": "kv bench", "server": server, "figures": figures, "failures": []}
+    facts = {"version": "1", "commit": "abc", "date": "today", "profile": "dist", "client": "a client", "machine": MACHINE}
+    return {"scenario": scenario, "server": server, "figures": figures, "failures": [], **facts}
+
+
+def headline(server, rate, cpu):
+    return trial("headline", server, **{"put.rate": [rate], "put.cpu": [cpu]})
 
 
 def raw(*trials):
-    machine = {"cores": 2, "cpu": "a CPU", "memory": 2**30, "kernel": "6", "disk": "ext4"}
-    return {"quick": False, "machine": machine, "trials": list(trials)}
+    return {"quick": False, "trials": list(trials)}
+
+
+def one_line(text):
+    return " ".join(text.split())
 
 
 class Suite(unittest.TestCase):
@@ -55,10 +67,14 @@ class Suite(unittest.TestCase):
         results = Results(raw(trial("puts", "etcd", x=[1]), trial("puts", "kv", x=[2])))
         self.assertEqual([Row("", "puts.x", unit).etcd_wins(results) for unit in ("s", "/s")], [True, False])
 
-    def test_ratio_is_that_of_the_medians_of_the_last_run_of_each_server(self):
-        first = raw(trial("puts", "etcd", cpu=[10]), trial("puts", "kv", cpu=[99]))
-        second = raw(trial("puts", "kv", cpu=[2, 9]), trial("puts", "kv", cpu=[4]))
+    def test_ratio_is_that_of_the_medians_of_the_last_run(self):
+        first = raw(trial("puts", "etcd", cpu=[77]), trial("puts", "kv", cpu=[99]))
+        second = raw(trial("puts", "etcd", cpu=[10]), trial("puts", "kv", cpu=[2, 9]), trial("puts", "kv", cpu=[4]))
         self.assertEqual(Row("", "puts.cpu", "s").values(Results(rows.merge([first, second]))), (10, 4, 0.4))
+
+    def test_no_ratio_compares_two_runs(self):
+        runs = [raw(trial("puts", "etcd", cpu=[10])), raw(trial("puts", "kv", cpu=[4]))]
+        self.assertEqual(Row("", "puts.cpu", "s").values(Results(rows.merge(runs))), (None, 4, None))
 
     def test_sizing_marks_the_sizes_that_were_not_measured(self):
         results = Results(raw(trial("many_keys", "kv", **{"1000000.restart": [1], "10000000.restart": [3]})))
@@ -67,16 +83,37 @@ class Suite(unittest.TestCase):
         self.assertIn("| 100 million | – | – | 30 s (calculated) |", page)
 
     def test_readme_changes_only_between_the_markers(self):
-        trials = [trial("puts", "etcd", rate=[10], cpu=[4]), trial("million", "etcd", memory=[2], restart=[8])]
-        trials += [trial("puts", "kv", rate=[25], cpu=[1]), trial("million", "kv", memory=[1], restart=[1])]
+        trials = [headline("etcd", 10, 4), trial("million", "etcd", memory=[2], restart=[8])]
+        trials += [headline("kv", 25, 1), trial("million", "kv", memory=[1], restart=[1])]
         readme = report.with_figures("a\n<!-- figures -->\nold\n<!-- /figures -->\nb\n", Results(raw(*trials)))
-        figures = r"Measured with `kv bench` on 2 cores, .* serves 2\.5 times .* as fast\."
-        self.assertRegex(readme, rf"(?s)^a\n<!-- figures -->\n{figures}\n<!-- /figures -->\nb\n$")
+        figures = r"Measured with a client on 2 cores, .* serve 2\.5 times .* 25 % .* 50 % .* 8\.0 times as fast\."
+        self.assertRegex(one_line(readme), rf"^a <!-- figures --> {figures} <!-- /figures --> b$")
 
-    def test_page_names_the_client_that_measured_the_puts(self):
-        older = trial("scale", "kv") | {"client": "benchmark"}
-        method = "".join(filter(None, report.method(Results(raw(trial("puts", "kv"), older)))))
-        self.assertIn("All loads come from `kv bench`", method)
+    def test_headline_says_which_binary_was_measured(self):
+        cases = [
+            ([headline("kv", 25, 1)], "The build profile is `dist`."),
+            ([headline("kv", 25, 1) | {"profile": "release"}], "That is the binary of `make run`."),
+            ([headline("kv", 25, 1), headline(rows.RELEASE, 20, 2)], "`make run` reaches 2.0 times and 50 %."),
+        ]
+        for trials, sentence in cases:
+            self.assertIn(sentence, report.headline_text(Results(raw(headline("etcd", 10, 4), *trials))))
+
+    def test_overview_shows_the_puts_of_the_headline(self):
+        trials = [headline("etcd", 100, 4), headline("kv", 250, 1), trial("puts", "etcd", rate=[100]), trial("puts", "kv", rate=[900])]
+        chart = report.charts(Results(raw(*trials)))["overview"]
+        self.assertIn("250/s", chart)
+        self.assertNotIn("900/s", chart)
+
+    def test_each_table_names_its_own_run(self):
+        other = {"client": "another", "commit": "def", "profile": "release", "machine": MACHINE | {"cpu": "a new CPU"}}
+        results = Results(rows.merge([raw(trial("puts", "kv", rate=[111])), raw(trial("reads", "kv", rate=[222]) | other)]))
+        page = one_line(report.page(report.comparison(results, rows.LOOPBACK)))
+        self.assertRegex(page, "111/s.*a client.*abc.*`dist`.*a CPU.*222/s.*another.*def.*`release`.*a new CPU")
+
+    def test_missing_benchmark_is_an_error(self):
+        for etcd in (None, "/missing/etcd"):
+            with self.assertRaisesRegex(SystemExit, "needs etcd's benchmark"):
+                suite.Run(Namespace(kv="kv", etcd=etcd, benchmark=None, only=suite.selection("headline")))
 
     def test_allocations_for_turns_are_not_counted(self):
         text = "\n".join([

@@ -1,10 +1,8 @@
 """The load generators: `kv bench` and etcd's `benchmark`. A report has a rate per second, and latencies in seconds."""
 
 import json
-import os
 import re
 import subprocess
-from pathlib import Path
 
 from process import Failed
 
@@ -22,23 +20,18 @@ def run(*words):
 
 
 class Tools:
-    def __init__(self, kv, etcd=None):
+    def __init__(self, kv, benchmark=None):
         self.kv = kv
-        beside = etcd and Path(etcd).with_name("benchmark")
-        self.benchmark = beside if beside and os.access(beside, os.X_OK) else None
-        # The program that `preferred` runs.
-        self.client = "benchmark" if self.benchmark else "kv bench"
+        self.benchmark = benchmark
 
     def bench(self, server, conns, clients, *words):
         """Runs `kv bench`, and returns one report for each type of request."""
         text = run(self.kv, "bench", *client_flags(server, conns, clients), "--write-out=json", *words)
         return [parse_kv_report(line) for line in text.splitlines() if line.startswith("{")]
 
-    def preferred(self, server, conns, clients, *words):
-        """Like `bench`, but runs etcd's tool if it is there."""
-        if not self.benchmark:
-            return self.bench(server, conns, clients, *words)
-        return [parse_etcd_report(run(self.benchmark, "--precise", *client_flags(server, conns, clients), *words))]
+    def etcd_benchmark(self, *words):
+        """Runs etcd's `benchmark`, and returns its report."""
+        return parse_etcd_report(run(self.benchmark, *words))
 
     def ctl(self, server, *words):
         """Returns the command line of a client command."""

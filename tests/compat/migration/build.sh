@@ -31,3 +31,6 @@ for version in 3.5.36 3.6.17 3.7.5; do
     build "${version%.*}" "$etcd/server/v3@v$version $etcd/etcdctl/v3@v$version $etcd/etcdutl/v3@v$version" \
         etcd=$etcd/server/v3 etcdctl=$etcd/etcdctl/v3 etcdutl=$etcd/etcdutl/v3
 done
+
+# The load generator is in etcd's root module, so it is built last: that module must not change the dependencies of the server.
+build 3.7 "$etcd/v3@v3.7.3" "benchmark=$etcd/v3/tools/benchmark"
