@@ -104,6 +104,11 @@ def written(directory):
     A process's own write_bytes would count a whole folio of the page cache, up to half a MiB, for a small overwrite.
     """
     os.sync()
+    return device_bytes(directory)
+
+
+def device_bytes(directory):
+    """Returns the bytes that have reached the device of `directory`."""
     device = os.stat(directory).st_dev
     sectors = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()[6]
     return int(sectors) * 512

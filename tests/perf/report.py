@@ -207,6 +207,8 @@ def performance(results, figures):
     yield image("overview", "Bars of kv and etcd for the main measures of the tables below")
 
     yield from headline(results)
+    yield from api_server(results)
+    yield from trickle(results)
     yield from model(results)
 
     yield "## With distance and TLS"
@@ -252,6 +254,38 @@ def headline(results):
     flags = f"--endpoints=$ALL_THREE --cacert=ca.crt --cert=own.crt --key=own.key {' '.join(HEADLINE_CLIENTS)}"
     loads = (" ".join(PUT), "range key")
     yield "\n".join(f"    benchmark {flags} \\\n        {load} --total={HEADLINE_REQUESTS}" for load in loads)
+
+
+def api_server(results):
+    if not (window := results.get("api_server.window")):
+        return
+
+    rest, busy = (show(results.get(f"api_server.{load}.writes"), digits=2) for load in ("rest", "busy"))
+    yield "## A small Kubernetes"
+    yield paragraph(f"""
+        A real API server keeps 100 pods and 100 lease objects on three members with mutual TLS. A script takes the place of the other
+        components. At rest, it renews one lease per second, as a scheduler and a controller manager do together. Under load, it renews
+        leases and updates the status of pods in turn. With the API server's own writes, kv got {rest} and {busy} writes per second.""")
+    yield paragraph(f"""
+        The figures are per member, and each member has its own device. etcd and kv run side by side. A day is calculated from {window:g} s
+        after a warm-up. The API server compacts every {window:g} s; its default is 300 s. The members are only minutes old, so their
+        memory can still grow.""")
+    yield from comparison(results, rows.API_SERVER)
+
+
+def trickle(results):
+    if not (window := results.get("trickle.window")):
+        return
+
+    yield "## A few puts per second"
+    yield paragraph(f"""
+        Written bytes wear out an SD card. For each rate, one member without TLS has its own device, and all run side by side. A day is
+        calculated from {window:g} s after a warm-up. The bytes include the journal of the file system.""")
+    if unflushed := [f"{rate}/s" for rate in rows.TRICKLES if results.get(f"trickle.{rate}.flushes") == 0]:
+        yield paragraph(f"""
+            kv [flushes its tables](internals/storage.md#a-flush) once in 256 such puts. At {' and '.join(unflushed)}, no flush fell into
+            that time. By calculation, flushes and the log's preallocation add up to a fifth to kv's bytes there.""")
+    yield from comparison(results, rows.TRICKLE)
 
 
 def model(results):

@@ -14,6 +14,7 @@ RELEASE = "kv (release)"
 UNITS = {
     "s": [(1, " s"), (1e-3, " ms"), (1e-6, " µs")],
     "B": [(2**30, " GiB"), (2**20, " MiB"), (2**10, " KiB"), (1, " B")],
+    "GB": [(1e9, " GB")],
     "/s": [(1, "/s")],
     "%": [(0.01, " %")],
     "": [(1, "")],
@@ -95,7 +96,7 @@ class Row:
 
 def compared(results):
     """Returns all measures that both servers have."""
-    return [*HEADLINE, *MODEL, *production(results), *LOOPBACK]
+    return [*HEADLINE, *API_SERVER, *TRICKLE, *MODEL, *production(results), *LOOPBACK]
 
 
 def production(results):
@@ -121,6 +122,16 @@ HEADLINE = [
     Row("three members with TLS: CPU per read", "headline.read.cpu", "s"),
 ]
 HEADLINE += [replace(row, title=f"{row.title}, `make run`", server=RELEASE) for row in HEADLINE]
+
+API_SERVER = [
+    Row(f"API server {condition}: {title}", f"api_server.{load}.{figure}", unit)
+    for load, condition in (("rest", "at rest"), ("busy", "at 20 writes/s"))
+    for title, figure, unit in (("share of a core", "cpu", "%"), ("memory", "memory", "B"), ("written per day", "daily", "GB"))
+]
+
+# In puts per second.
+TRICKLES = (0.2, 1, 5)
+TRICKLE = [Row(f"puts at {rate}/s: written per day", f"trickle.{rate}.daily", "GB") for rate in TRICKLES]
 
 MODEL = [Row("model of Kubernetes: updates", "updates.rate", "/s")]
 
@@ -164,6 +175,7 @@ LOOPBACK = [
     Row("1000 watchers: CPU per event", "watchers.cpu", "s"),
     Row("1000 watchers: from put to event, p99", "watchers.p99", "s"),
     Row("failover after `kill -9`", "failover.SIGKILL", "s"),
+    Row("one client: CPU per put", "lone_puts.cpu", "s"),
     Row("one client: put p50", "one_client.p50", "s"),
     Row("one client: zeros for preallocation, per put", "one_client.zeros", "B"),
     Row("written by the first start", "one_client.start.written", "B"),

@@ -73,6 +73,13 @@ def one_client(trial):
     trial.record("zeros", sum(sizes) / total)
 
 
+def lone_puts(trial):
+    """CPU time per put of one client, whose puts share no batch"""
+    total = trial.size(200, 3000)
+    with trial.server() as server, trial.writes(server, total):
+        trial.tools.bench(server, 1, 1, *PUT, f"--total={total}")
+
+
 def large_puts(trial):
     """puts of 64 KiB"""
     total = trial.size(100, 3000)
@@ -253,5 +260,5 @@ def snapshots(trial, server):
 # Each scenario, and how often it runs on each server.
 PAIRS = {
     puts: 3, cluster_puts: 3, footprint: 1, one_client: 1, large_puts: 3, reads: 3, curves: 1, idle: 1, leases: 1, progress: 3,
-    watchers: 3, kubernetes: 3, failover: 1, million: 1,
+    watchers: 3, kubernetes: 3, failover: 1, million: 1, lone_puts: 3,
 }

@@ -25,16 +25,17 @@ import report
 import rows
 import scale
 import scenarios
+import small
 from tools import Tools
 from trial import Trial
 
 ROOT = Path(__file__).resolve().parents[2]
 DIST = ROOT / "target/x86_64-unknown-linux-gnu/dist/kv"
-PAIRS = production.PAIRS | scenarios.PAIRS
-GROUPS = {"production": list(production.PAIRS), "comparison": list(scenarios.PAIRS), "scale": scale.SCENARIOS}
+PAIRS = production.PAIRS | small.PAIRS | scenarios.PAIRS
+GROUPS = {"production": list(production.PAIRS), "small": list(small.PAIRS), "comparison": list(scenarios.PAIRS), "scale": scale.SCENARIOS}
 SCENARIOS = {scenario.__name__: scenario for group in GROUPS.values() for scenario in group}
 # Nearly idle servers do not disturb each other.
-SIDE_BY_SIDE = [scenarios.idle]
+SIDE_BY_SIDE = [scenarios.idle, *small.PAIRS]
 # If other processes use more than this share of a core, a trial gets a warning.
 DISTURBED = 0.1
 
@@ -71,12 +72,14 @@ def arguments():
     run.add_argument("--commit", help="the commit of the binaries (default: that of this checkout)")
     run.add_argument("--benchmark", type=program, help="etcd's load generator (default: the one beside --etcd)")
     run.add_argument("--etcd", type=program, help="without it, only kv runs")
-    run.add_argument("--only", type=selection, default="production,comparison,scale", help="scenarios, or the groups production, comparison and scale")
+    run.add_argument("--only", type=selection, default=",".join(GROUPS), help=f"scenarios, or the groups {', '.join(GROUPS)}")
     run.add_argument("--pairs", type=int, help="how often each scenario of the comparison runs on each server")
     run.add_argument("--reuse", type=raw_file, metavar="RAW", help="take etcd's figures from an earlier run, where it has them")
     run.add_argument("--quick", action="store_true", help="use tiny sizes, to test the benchmark itself")
     run.add_argument("--round-trips", type=int, nargs="+", default=production.ROUND_TRIPS, metavar="MS", help="for distance")
     run.add_argument("--sync", type=int, default=production.SLOW_SYNC, metavar="MS", help="the time that slow_disk adds to each sync")
+    run.add_argument("--apiserver", type=program, default=os.environ.get("KUBE_APISERVER") or None, help="for api_server")
+    run.add_argument("--window", type=int, default=small.WINDOW, metavar="SECONDS", help="how long api_server and trickle measure a load")
     run.add_argument("--scale-keys", type=float, metavar="MILLIONS", help="the size of many_keys (default: up to 100, as time allows)")
     run.add_argument("--scale-gb", type=float, metavar="GB", help="the size of much_data (default: up to 20, as time allows)")
     default = ROOT / time.strftime("target/bench/%Y%m%d-%H%M%S.json")
@@ -92,13 +95,15 @@ def spec(name, *words):
     return process.Spec(name, list(words), re.search(r"\d+\.\d+\S*", process.first_line(words[0], "--version"))[0])
 
 
-def client(scenario):
+def client(scenario, args):
     """Names the source of a scenario's load. No scenario has a choice of clients."""
     if scenario is production.headline:
         return "etcd's `benchmark`"
     if scenario in production.PAIRS:
         return "etcd's Go library"
-    if scenario in scale.SCENARIOS:
+    if scenario is small.api_server:
+        return f"the API server of {process.first_line(args.apiserver, '--version')}"
+    if scenario in (small.trickle, *scale.SCENARIOS):
         return "Python"
     return "`kv bench` or Python"
 
@@ -117,6 +122,9 @@ def checkout_commit():
 
 class Run:
     def __init__(self, args):
+        if small.PAIRS.keys() & args.only:
+            small.prepare(args)
+
         self.args = args
         self.tools = Tools(args.kv, find_benchmark(args) if production.headline in args.only else None)
         self.kv = spec("kv", args.kv, "server")
@@ -157,6 +165,10 @@ class Run:
             with trial.attempt(scenario.__name__):
                 scenario(trial)
 
+        facts = self.facts | {"client": client(scenario, self.args)}
+        if scenario in small.PAIRS:
+            facts["machine"] = facts["machine"] | {"disk": small.DISK}
+
         trials = [Trial(it, self.tools, self.args) for it in specs]
         begun, foreign = time.perf_counter(), process.foreign_seconds()
         try:
@@ -170,8 +182,7 @@ class Run:
             for trial in trials:
                 profile = None if trial.spec is self.etcd else Path(trial.spec.words[0]).parent.name
                 self.raw["trials"].append({
-                    "scenario": scenario.__name__, "server": trial.spec.name, "version": trial.spec.version, **self.facts,
-                    "client": client(scenario), "profile": profile,
+                    "scenario": scenario.__name__, "server": trial.spec.name, "version": trial.spec.version, "profile": profile, **facts,
                     "seconds": round(seconds, 1), "other_processes": round(others, 2), "figures": trial.figures, "failures": trial.failures,
                 })
             self.args.out.write_text(json.dumps(self.raw, indent=1))
