@@ -21,6 +21,7 @@ class Cluster(Settling):
 
     def __init__(self, spec, directory, size):
         self.directory = Path(directory)
+        self.idle_share *= size
         names = [f"m{number}" for number in range(1, size + 1)]
         self.members = [Server(spec, self.directory / name, name=name) for name in names]
         for member in self.members:

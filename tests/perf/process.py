@@ -136,13 +136,16 @@ class Spec:
 class Settling:
     """Something that uses CPU, and may go on for a while when a load has ended."""
 
+    # Below this share of a core, it counts as idle.
+    idle_share = 0.02
+
     def settle(self, longest=SETTLE):
         """Waits until it is idle, so that what it put off is counted with what caused it."""
         deadline = time.perf_counter() + longest
         while time.perf_counter() < deadline:
             before = self.cpu()
             time.sleep(0.2)
-            if self.cpu() - before < 0.004:
+            if (self.cpu() - before) / 0.2 < self.idle_share:
                 return
 
 
