@@ -56,7 +56,7 @@ class Names:
         rollout, at = divmod(number, ROUND)
         return self.apps[at] + self.hashes[at + rollout * REPLICAS] + self.suffixes[at % APPS + rollout]
 
-    @functools.cache
+    @functools.cache  # noqa: B019 (the only instance lives as long as the program)
     def _heads(self, value_size):
         """For each app, the bytes of a put in a transaction up to the hash of its key."""
         framing = {}

@@ -15,7 +15,8 @@ from pathlib import Path
 import wire
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
-from launcher import Member, initial_cluster, launch, log_tail, until
+from launcher import Member, initial_cluster, launch, log_tail
+from launcher import until as until  # For the scenarios, which do not have the harness in their path.
 
 NOT_A_DISK = {"tmpfs", "ramfs", "devtmpfs", "overlay", "squashfs"}
 READY_WITHIN = 300
