@@ -57,7 +57,7 @@ pub(crate) struct Role {
     pub(crate) view: watch::Sender<Leadership>,
     /// The sender and the time of the last message from a leader.
     pub(crate) contact: Mutex<Option<(u64, Uptime)>>,
-    /// True while this member lets the others campaign first: see `node/step_aside.rs`.
+    /// True while this member lets the others campaign first: see `node/step_down.rs`.
     pub(crate) abstains: AtomicBool,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Heartbeats are small, and have their own connection. They still arrive if large packets vanish, or if another
 //! connection cannot be opened. The member then fails its health checks. A follower also reports it in its responses to
-//! pings, so that the leader can [step aside](super::step_aside).
+//! pings, so that the leader can [step down](super::step_down).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -42,7 +42,7 @@ impl Waits {
         let view = node.view();
         let leader = view.leader;
         let log = node.log();
-        // A leader that steps aside is not live, but the cause remains.
+        // A leader that steps down is not live, but the cause remains.
         let is_led = view.is_live || node.blocked().is_some();
 
         // While the log is being written, the leader may be waiting for this member's disk.

@@ -16,7 +16,7 @@ mod reads;
 mod serve;
 mod space;
 mod stalls;
-mod step_aside;
+mod step_down;
 mod view;
 
 use std::sync::Arc;

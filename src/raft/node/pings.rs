@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 use super::Node;
-use super::step_aside::StepAside;
+use super::step_down::StepDown;
 use crate::apply::hashes;
 use crate::peers::link::{Answer, Ask, LinkError};
 use crate::peers::wire::Lane;
@@ -34,7 +34,7 @@ impl Node {
     pub(crate) async fn watch_peers(self) {
         let mut next = Instant::now();
         let mut campaigned = None;
-        let mut step_aside = StepAside::default();
+        let mut step_down = StepDown::default();
         // The term in which the last round of pings saw a leader.
         let mut led_in = None;
         let mut views = self.leadership();
@@ -67,7 +67,7 @@ impl Node {
                     }
 
                     let is_removed = self.cluster().is_removed(self.identity().member_id);
-                    let is_paused = step_aside.check(&self);
+                    let is_paused = step_down.check(&self);
                     let is_steady = led && !is_removed && !is_paused;
                     next = Instant::now() + if is_steady { INTERVAL } else { LEADERLESS_INTERVAL };
                     if !led && !self.stalls().is_slow() {

@@ -151,7 +151,7 @@ pub(crate) struct Links {
     /// The link for each member and [`Lane`]. All callers share these links.
     links: Mutex<HashMap<(u64, Lane), Link>>,
     pub(crate) appends: Appends,
-    /// No heartbeats or entries of this term are sent: see `node/step_aside.rs`. 0 if there is no pause.
+    /// No heartbeats or entries of this term are sent: see `node/step_down.rs`. 0 if there is no pause.
     pub(crate) paused_term: AtomicU64,
     pub(crate) followed: Arc<Followed>,
     tasks: Tasks,

@@ -128,7 +128,7 @@ impl Client {
         });
 
         async move {
-            let answer = answer.ok_or_else(|| self.failed("this leader steps aside"))?;
+            let answer = answer.ok_or_else(|| self.failed("this leader steps down"))?;
             let answer = answer.await.map_err(|error| unreachable(&error))?;
             let result = match &answer {
                 Answer::Appended(appended) => {

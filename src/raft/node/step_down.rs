@@ -1,6 +1,6 @@
 //! Lets the other members elect a new leader, if this one cannot work with a majority of them.
 //!
-//! A follower that gets heartbeats votes for nobody else. A leadership transfer does not help, because its target needs
+//! A follower that gets heartbeats votes for no other member. A leadership transfer does not help, because its target needs
 //! the whole log, and entries may be what does not get through. So the leader pauses its heartbeats and entries.
 //!
 //! Pings continue, and the pause ends as soon as they show a working majority. So wrong evidence causes an election only
@@ -28,21 +28,21 @@ const CUT_OFF_AFTER: u32 = 3;
 /// get through again, and the better leader may need them to get this member's vote.
 const PAUSE: u32 = 3;
 
-/// A member abstains for this long after it has stepped aside, because the next leaders may fail in the same way.
+/// A member abstains for this long after it has stepped down, because the next leaders may fail in the same way.
 const ABSTAIN: u32 = 30;
 
 /// After this time without a leader, it campaigns after all. It may be the only member that can win.
 const MAX_LEADERLESS: u32 = 4;
 
 #[derive(Default)]
-pub(super) struct StepAside {
+pub(super) struct StepDown {
     /// Since when another voter has been better placed to lead.
     since: Option<Uptime>,
     /// When that was last the case.
     last: Option<Uptime>,
 }
 
-impl StepAside {
+impl StepDown {
     /// Begins or ends the pause and the abstention, after a round of pings. Returns true during a pause.
     pub(super) fn check(&mut self, node: &Node) -> bool {
         let view = node.view();
