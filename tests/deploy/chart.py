@@ -134,10 +134,12 @@ def refuse_to_recover_beside_a_silent_volume(node):
 def continue_from_one_volume(node):
     # Only the leader is certain to have each acknowledged write.
     node.run("kubectl exec kv-1 -- kv move-leader kv-1")
+    before = header(node)
     with Writer(node, CLIENT):
         follow(node, "delete pod")
         follow(node, ".member=")
         wait_for_members(node)
+    assert header(node)["revision"] > before["revision"] + 10**9
 
 
 def wait_for_archive(node):
@@ -166,7 +168,8 @@ def restore_after_losing_all_volumes(node):
     seconds = disaster - min(lost, default=disaster)
     print(f"           {len(writer.acknowledged)} writes acknowledged, {len(lost)} lost, in the last {seconds:.1f} s")
     assert all(disaster - MAX_LOSS <= moment <= disaster for moment in lost)
-    assert header(node)["revision"] > before["revision"] + 10**9
+    # After the first raise, the next one depends on the time since then: 100,000 revisions for each second.
+    assert header(node)["revision"] > before["revision"] + MAX_LOSS * 100_000
 
 
 def keep_writes_with_recovery_values_in_place(node):
