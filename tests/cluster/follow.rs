@@ -273,6 +273,11 @@ impl Writers {
                     route.acknowledged.fetch_add(1, SeqCst);
                 }
                 Err(error) if error.is(ApiError::Corrupt) => failures += 1,
+                // etcd 3.4 rejects a write that races with a change of users, with a text that no client retries.
+                Err(error)
+                    if error
+                        .to_string()
+                        .ends_with("auth: revision in header is old") => {}
                 Err(error) => panic!("{key}: {error}"),
             }
             // Limit the rate of this background load: 100 writes per second, and fewer on a busy machine.
