@@ -149,7 +149,8 @@ def command_section(kv, words, client_flags):
     help = Help(kv, *words)
     blocks = [f"{'#' * min(len(words) + 1, 3)} kv {' '.join(words)}"]
     # Paragraphs with line breaks keep their layout. Adjacent ones share a block.
-    for has_layout, texts in itertools.groupby(help.paragraphs, lambda text: "\n" in text):
+    for has_layout, group in itertools.groupby(help.paragraphs, lambda text: "\n" in text):
+        texts = list(group)
         blocks += [fence("text", "\n\n".join(texts))] if has_layout else [wrap(prose(sentence(text))) for text in texts]
     commands = help.commands()
     if not commands:
