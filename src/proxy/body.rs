@@ -116,22 +116,48 @@ pub(crate) fn follow(first: Vec<Frame<Data>>, rest: ResponseBody, account: &Arc<
     ))
 }
 
-/// Charges a response that the proxy decodes, while it arrives and until the result is dropped.
-pub(crate) fn meter(method: Method, account: &Arc<Account>) -> Meter {
+/// The memory of a response that the proxy decodes. It is charged until this value and its meter are dropped.
+pub(crate) struct Decoded {
+    charge: Charge,
+    needed: usize,
+    was_refused: bool,
+}
+
+impl Decoded {
     /// The response exists as received, as decoded, and as encoded again.
     const COPIES: usize = 3;
-    let state = Mutex::new((account.charge(Kind::Responses), 0));
-    Arc::new(move |bytes| {
-        let (charge, needed) = &mut *state.lock();
-        *needed += COPIES * bytes;
-        charge.reserve(*needed, *needed).map_err(|_| {
-            Status::from(if method.writes_keys() {
-                Unlisted::ResponseTooLarge
-            } else {
-                Unlisted::ResponseDropped
-            })
-        })
-    })
+
+    /// Returns the memory, and the meter that adds to `charge` while the response arrives.
+    pub(crate) fn metered(method: Method, charge: Charge) -> (Arc<Mutex<Decoded>>, Meter) {
+        let memory = Arc::new(Mutex::new(Decoded {
+            charge,
+            needed: 0,
+            was_refused: false,
+        }));
+        let for_meter = memory.clone();
+        let meter = Arc::new(move |bytes| for_meter.lock().grow(method, bytes));
+        (memory, meter)
+    }
+
+    fn grow(&mut self, method: Method, received: usize) -> Result<(), Status> {
+        self.needed += Self::COPIES * received;
+        if self.charge.reserve(self.needed, self.needed).is_ok() {
+            return Ok(());
+        }
+
+        self.was_refused = true;
+        self.charge.set(0);
+        Err(Status::from(if method.writes_keys() {
+            Unlisted::ResponseTooLarge
+        } else {
+            Unlisted::ResponseDropped
+        }))
+    }
+
+    /// If the response has found no memory, returns the bytes that it needed up to then.
+    pub(crate) fn refused_bytes(&self) -> Option<usize> {
+        self.was_refused.then_some(self.needed)
+    }
 }
 
 /// Builds a streaming response from the proxy itself. An error in `messages` ends the stream with that status.

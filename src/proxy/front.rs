@@ -148,9 +148,7 @@ impl Front {
             let message = unpack_any(frame, encoding, MAX_REQUEST_BYTES, remote).await?;
             message::charge_lists(method, &message, usize::MAX, &mut call)?;
             let client = Caller::of(&head.headers).client(client);
-            let client = client.with_meter(body::meter(method, &account));
-            let response = namespaced::answer(&client, method, &message).await?;
-            drop(client);
+            let response = namespaced::answer(&client, method, &message, &account).await?;
             return own_reply(response, encoding, remote).await;
         }
 
