@@ -95,7 +95,7 @@ def members(trial, round_trip=0, sync=0, size=3, flags=()):
 
 
 def headline(trial):
-    """puts and reads of etcd's benchmark, on three members with mutual TLS"""
+    """puts and reads of etcd's benchmark, on three members with mutual TLS; its puts on one plain member"""
     total = trial.size(500, HEADLINE_REQUESTS)
     cluster = Cluster(trial.spec, trial.directory(), 3)
     for member in cluster.members:
@@ -113,6 +113,11 @@ def headline(trial):
         before = cluster.cpu()
         trial.record("read.rate", trial.tools.etcd_benchmark(*flags, "range", "key", f"--total={total}")["rate"])
         trial.record("read.cpu", (cluster.cpu() - before) / total)
+
+    # Most readers try this first, and kv's lead is smaller here.
+    with trial.server() as server, trial.writes(server, total, "single."):
+        flags = [f"--endpoints={server.endpoint}", *HEADLINE_CLIENTS]
+        trial.record("single.rate", trial.tools.etcd_benchmark(*flags, *PUT, f"--total={total}")["rate"])
 
 
 def load(targets, *words):

@@ -140,6 +140,9 @@ def headline_text(results):
 def with_figures(readme, results):
     """Replaces the text between the markers. A sentence is left out if one of its figures is missing."""
     text = headline_text(results)
+    if single := ratio_to_etcd(results, "headline.single.rate"):
+        text += f" One `{results.trial('headline')['profile']}` member without TLS reaches {single:.1f} times."
+
     memory = ratio_to_etcd(results, "million.memory")
     restart = ratio_to_etcd(results, "million.restart")
     if memory and restart:
@@ -248,6 +251,9 @@ def headline(results):
 
     yield "## Three members with mutual TLS"
     yield paragraph(headline_text(results))
+    yield paragraph("""
+        The members and the client compete for the cores, so a lower CPU time becomes a higher rate. With one member, the client takes a
+        larger part of the machine, and kv's lead is smaller. Expect the same if each member has its own machine.""")
     yield from comparison(results, rows.HEADLINE)
 
     yield "`make bench ETCD=path ONLY=headline` starts the members on loopback, and runs these commands:"

@@ -120,6 +120,8 @@ HEADLINE = [
     Row("three members with TLS: CPU per put", "headline.put.cpu", "s"),
     Row("three members with TLS: reads", "headline.read.rate", "/s"),
     Row("three members with TLS: CPU per read", "headline.read.cpu", "s"),
+    Row("one member without TLS: puts", "headline.single.rate", "/s"),
+    Row("one member without TLS: CPU per put", "headline.single.cpu", "s"),
 ]
 HEADLINE += [replace(row, title=f"{row.title}, `make run`", server=RELEASE) for row in HEADLINE]
 
