@@ -4,8 +4,8 @@
     guards.py KV            runs the checks; needs strace and valgrind
     guards.py KV --update   writes the measured instructions and allocations into guards.json
 
-Under valgrind, a request takes about as long as a turn of the fair queue. So the counts are up to 4% higher on a slow or
-busy machine. guards.json has the higher ones: run --update beside a build.
+Under valgrind, a request takes about as long as a turn of the fair queue. So a slow or busy machine has more turns for
+each request. The counts leave out their cost.
 
 The cost of a page at 200k keys versus 2k keys is checked in src/state/mvcc/index/tests.rs, by counting index nodes.
 """
@@ -149,7 +149,7 @@ class Callgrind(Server):
             assert time.perf_counter() < deadline, "callgrind wrote no dump"
             time.sleep(0.05)
         text = new.pop().read_text()
-        return int(re.search(r"^(?:totals|summary): (\d+)", text, re.M)[1]), allocations(text)
+        return instructions(text), allocations(text)
 
 
 ALLOCATE = re.compile(r"mi_(malloc|zalloc|calloc|realloc|rezalloc)\w*$")
@@ -157,11 +157,15 @@ ALLOCATE = re.compile(r"mi_(malloc|zalloc|calloc|realloc|rezalloc)\w*$")
 RUST_ALLOCATE = re.compile(r".*__rust_(alloc|alloc_zeroed|realloc)$")
 # A turn ends after a millisecond of work, so a slower machine has more turns for each request.
 BY_THE_CLOCK = "kv_overload::turns::Turns::wait"
+# Runs once for each turn, when the task that starts it ends.
+TURN_STARTED = re.compile(r"core::ptr::drop_in_place<.*Turns::dispatch")
+# The slope of a get's instructions against its turns. Most of them are in tokio, so no function has them all.
+TURN_INSTRUCTIONS = 4500
 
 
-def allocations(text):
-    """Calls of the allocator that do not depend on the clock, in a callgrind file with compressed names."""
-    names, caller, callee, total = {}, "", "", 0
+def calls(text):
+    """Yields the caller, the callee and the count of each call in a callgrind file with compressed names."""
+    names, caller, callee = {}, "", ""
 
     def name(word):
         number, _, rest = word.partition(" ")
@@ -175,10 +179,24 @@ def allocations(text):
         elif line.startswith("cfn="):
             callee = name(line[4:])
         elif line.startswith("calls="):
-            allocates = ALLOCATE.match(callee) or RUST_ALLOCATE.match(callee)
-            is_inside = caller.startswith(("mi_", "_mi_")) or RUST_ALLOCATE.match(caller)
-            if allocates and not is_inside and not caller.startswith(BY_THE_CLOCK):
-                total += int(line[6:].split()[0])
+            yield caller, callee, int(line[6:].split()[0])
+
+
+def instructions(text):
+    """Instructions that do not depend on the clock."""
+    total = int(re.search(r"^(?:totals|summary): (\d+)", text, re.M)[1])
+    turns = sum(count for _, callee, count in calls(text) if TURN_STARTED.match(callee))
+    return total - turns * TURN_INSTRUCTIONS
+
+
+def allocations(text):
+    """Calls of the allocator that do not depend on the clock."""
+    total = 0
+    for caller, callee, count in calls(text):
+        allocates = ALLOCATE.match(callee) or RUST_ALLOCATE.match(callee)
+        is_inside = caller.startswith(("mi_", "_mi_")) or RUST_ALLOCATE.match(caller)
+        if allocates and not is_inside and not caller.startswith(BY_THE_CLOCK):
+            total += count
     return total
 
 
