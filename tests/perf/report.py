@@ -254,6 +254,10 @@ def headline(results):
     yield paragraph("""
         The members and the client compete for the cores, so a lower CPU time becomes a higher rate. With one member, the client takes a
         larger part of the machine, and kv's lead is smaller. Expect the same if each member has its own machine.""")
+    kv, etcd = (results.samples.get((server, "headline.put.rate"), []) for server in ("kv", "etcd"))
+    ratios = [ours / theirs for ours, theirs in zip(kv, etcd)]
+    if len(ratios) > 1:
+        yield f"In {len(ratios)} pairs of runs on three members, the ratio of the puts was between {min(ratios):.1f} and {max(ratios):.1f}."
     yield from comparison(results, rows.HEADLINE)
 
     yield "`make bench ETCD=path ONLY=headline` starts the members on loopback, and runs these commands:"
