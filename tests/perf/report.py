@@ -253,7 +253,7 @@ def headline(results):
     yield paragraph(headline_text(results))
     yield paragraph("""
         The members and the client compete for the cores, so a lower CPU time becomes a higher rate. With one member, the client takes a
-        larger part of the machine, and kv's lead is smaller. Expect the same if each member has its own machine.""")
+        larger part of the machine, and kv's lead is smaller. Members on separate machines were not measured.""")
     kv, etcd = (results.samples.get((server, "headline.put.rate"), []) for server in ("kv", "etcd"))
     ratios = [ours / theirs for ours, theirs in zip(kv, etcd)]
     if len(ratios) > 1:
@@ -290,7 +290,8 @@ def trickle(results):
     yield "## A few puts per second"
     yield paragraph(f"""
         Written bytes wear out an SD card. For each rate, one member without TLS has its own device, and all run side by side. A day is
-        calculated from {window:g} s after a warm-up. The bytes include the journal of the file system.""")
+        calculated from {window:g} s after a warm-up. The bytes include the journal of the file system. The table does not hold with
+        `--wal-dir`: kv then flushes after each second with a write, and a quiet member writes more than etcd.""")
     if unflushed := [f"{rate}/s" for rate in rows.TRICKLES if results.get(f"trickle.{rate}.flushes") == 0]:
         yield paragraph(f"""
             kv [flushes its tables](internals/storage.md#a-flush) once in 256 such puts. At {' and '.join(unflushed)}, no flush fell into

@@ -60,7 +60,7 @@ class Trial:
         return self.running(Cluster(self.spec, self.directory(), 3))
 
     def wait_for_deferred_work(self, server, longest=10):
-        # kv flushes its tables once a second, and uses no CPU time while it waits for that.
+        # kv flushes its tables up to a second after a load, and uses no CPU time while it waits for that.
         time.sleep(self.size(0, 1.2))
         server.settle(longest)
 
