@@ -290,12 +290,7 @@ def trickle(results):
     yield "## A few puts per second"
     yield paragraph(f"""
         Written bytes wear out an SD card. For each rate, one member without TLS has its own device, and all run side by side. A day is
-        calculated from {window:g} s after a warm-up. The bytes include the journal of the file system. The table does not hold with
-        `--wal-dir`: kv then flushes after each second with a write, and a quiet member writes more than etcd.""")
-    if unflushed := [f"{rate}/s" for rate in rows.TRICKLES if results.get(f"trickle.{rate}.flushes") == 0]:
-        yield paragraph(f"""
-            kv [flushes its tables](internals/storage.md#a-flush) once in 256 such puts. At {' and '.join(unflushed)}, no flush fell into
-            that time. By calculation, flushes and the log's preallocation add up to a fifth to kv's bytes there.""")
+        calculated from {window:g} s after a warm-up. The bytes include the journal of the file system.""")
     yield from comparison(results, rows.TRICKLE)
 
 

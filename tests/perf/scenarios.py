@@ -112,7 +112,7 @@ def curves(trial):
 def idle(trial):
     """CPU and memory of an empty member"""
     with trial.server() as server:
-        time.sleep(trial.size(0, 3))
+        time.sleep(trial.size(0, 6))
         before, seconds = server.cpu(), trial.size(1, 10)
         time.sleep(seconds)
         trial.record("cpu", (server.cpu() - before) / seconds)

@@ -29,7 +29,6 @@ from tools import run
 WARM_UP = 30
 WINDOW = 300
 DAY = 24 * 3600
-FLUSHES = "etcd_disk_backend_commit_duration_seconds_count"
 DISK = "ext4 with a journal on a loop device in memory"
 
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases"
@@ -92,8 +91,6 @@ def measure(trial, name, members, write, rate, warm_up=WARM_UP):
     paced(write, rate, trial.size(1, warm_up))
 
     window = trial.size(5, trial.args.window)
-    # Serving the metrics takes CPU time, so they are read outside of the window.
-    flushes = members[0].metric(FLUSHES)
     before = counters()
     seconds = paced(write, rate, window)
     per_second = {counter: (value - before[counter]) / seconds for counter, value in counters().items()}
@@ -101,7 +98,6 @@ def measure(trial, name, members, write, rate, warm_up=WARM_UP):
         raise Failed(f"the writes of {window} s took {seconds:.0f} s: measure on an idle machine")
 
     trial.record("window", window)
-    trial.record(f"{name}.flushes", members[0].metric(FLUSHES) - flushes)
     trial.record(f"{name}.writes", per_second["writes"])
     trial.record(f"{name}.cpu", per_second["cpu"])
     trial.record(f"{name}.daily", per_second["written"] * DAY)

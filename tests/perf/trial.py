@@ -60,8 +60,8 @@ class Trial:
         return self.running(Cluster(self.spec, self.directory(), 3))
 
     def wait_for_deferred_work(self, server, longest=10):
-        # kv flushes its tables up to a second after a load, and uses no CPU time while it waits for that.
-        time.sleep(self.size(0, 1.2))
+        # kv flushes its tables up to 5 s after a load, and uses no CPU time while it waits for that.
+        time.sleep(self.size(0, 5.2))
         server.settle(longest)
 
     @contextlib.contextmanager
@@ -111,8 +111,6 @@ class Trial:
 
     def footprint(self, server, keys):
         """Records the memory and the disk space of a server with so many keys."""
-        # kv saves its index after two seconds without a write.
-        time.sleep(self.size(0, 1.3))
         self.wait_for_deferred_work(server, longest=20 + keys / 1e6 * 2)
         self.record(f"{keys}.memory", server.rss())
         self.record(f"{keys}.disk", server.disk_bytes())

@@ -338,7 +338,6 @@ fn settings(host: Host, initial: &InitialFlags) -> (kv_server::Config, kv_raft::
         checkpoint_records: 100,
         tables: kv_storage::tables::Options {
             interval: Duration::from_millis(300),
-            defers_small_flushes: host.is_multiple_of(2),
             min_file_bytes: 4 << 10,
             ..kv_storage::tables::Options::default()
         },

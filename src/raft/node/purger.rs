@@ -54,8 +54,7 @@ impl Purger {
                 appended = log.appended();
                 take_snapshot(&self.node).await;
             } else {
-                // The tables of a quiet member may not be flushed for long. After a crash, it must apply its last entry
-                // again without the help of a leader.
+                // After a crash, a start and `kv utl` apply only the unflushed entries that the log records as committed.
                 log.write_committed();
             }
         }

@@ -57,8 +57,10 @@ pub(crate) fn convert(typed: &FlagValues) -> Result<Config, Reason> {
 /// Replaces each 0 that stands for a default, and each value that is out of range.
 fn with_effective_values(mut flags: FlagValues) -> FlagValues {
     let defaults = FlagValues::default();
+    let tables = kv_storage::tables::Options::default();
     replace_zero(&mut flags.snapshot_count, defaults.snapshot_count);
     replace_zero(&mut flags.catchup_entries, defaults.catchup_entries);
+    replace_zero(&mut flags.batch_interval, tables.interval);
     replace_zero(&mut flags.progress_interval, Duration::from_secs(600));
     replace_zero(&mut flags.warn_unary, Duration::from_millis(300));
 
@@ -72,6 +74,7 @@ fn with_effective_values(mut flags: FlagValues) -> FlagValues {
         replace_zero(&mut flags.compaction_pause, Duration::from_millis(10));
     }
 
+    flags.batch_interval = flags.batch_interval.max(Duration::from_millis(1));
     flags.progress_interval = flags.progress_interval.max(Duration::from_millis(100));
     flags.checkpoint_records = flags.checkpoint_records.max(1);
     if !BCRYPT_COSTS.contains(&flags.bcrypt_cost) {

@@ -68,6 +68,7 @@ mod tests {
         assert_eq!(plain.request_timeout(), Duration::from_secs(7));
         assert_eq!(plain.quota.reported(), 2_147_483_648);
         assert_eq!(plain.progress_interval, Duration::from_secs(600));
+        assert_eq!(plain.batch_interval, Duration::from_secs(5));
         let named = config("--name abc");
         assert_eq!(named.initial_cluster.text(), "abc=http://localhost:2380");
         assert_eq!(named.data_dir, PathBuf::from("abc.etcd"));

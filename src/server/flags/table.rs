@@ -112,7 +112,7 @@ flags! {
     quota_backend_bytes: i64 = "quota-backend-bytes", Int, "0", Full, MEMBER, "Maximum size of the database, in bytes. Above it, writes fail. 0 means 2 GiB, a negative value means no limit.";
     quota_recovery: bool = "quota-recovery", Bool, "true", Full, MEMBER, "Near the quota, compact the history that is older than 5 minutes, free its space, and clear the NOSPACE alarm. Set it on all members.";
     backend_bbolt_freelist_type: String = "backend-bbolt-freelist-type", Text, "", Inert, MEMBER, "No effect: kv does not use bbolt.";
-    batch_interval: Duration = "backend-batch-interval", Duration, "0s", Full, MEMBER, "Maximum time before committed data moves from the log to the storage engine. 0 means 1s, once enough has changed.";
+    batch_interval: Duration = "backend-batch-interval", Duration, "0s", Full, MEMBER, "Maximum time before committed data moves from the log to the tables. 0 means 5s.";
     backend_batch_limit: i64 = "backend-batch-limit", Int, "0", Inert, MEMBER, "No effect: only --backend-batch-interval applies.";
     max_txn_ops: usize = "max-txn-ops", Uint, "128", Full, MEMBER, "Maximum number of operations in a transaction.";
     max_request_bytes: usize = "max-request-bytes", Uint, "1572864", Full, MEMBER, "Maximum size of a request, in bytes.";

@@ -472,23 +472,14 @@ fn raft_options(config: &Config, initial: kv_raft::InitialFlags) -> kv_raft::Opt
             token_ttl: Duration::from_secs(config.auth_token_ttl),
             memory_limit: Some(BUDGET.limit()),
         },
-        tables: tables_options(config),
+        tables: kv_storage::tables::Options {
+            interval: config.batch_interval,
+            ..kv_storage::tables::Options::default()
+        },
         no_sync: config.unsafe_no_fsync,
         checkpoint_records: config.checkpoint_records,
         ..kv_raft::Options::default()
     }
-}
-
-/// An interval that the operator has set applies to every write, however small.
-fn tables_options(config: &Config) -> kv_storage::tables::Options {
-    let mut options = kv_storage::tables::Options::default();
-    if config.batch_interval.is_zero() {
-        // A log in another directory can be lost alone, and `kv utl` does not find it.
-        options.defers_small_flushes = config.wal_dir.is_none();
-    } else {
-        options.interval = config.batch_interval.max(Duration::from_millis(1));
-    }
-    options
 }
 
 /// Starts the member from its data directory or, if it has no data yet, as the new member that `options` describes.

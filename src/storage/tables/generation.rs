@@ -10,11 +10,6 @@ use kv_base::tables::{Batch, Table, Write};
 /// Approximate memory overhead of a map entry, without its key and value.
 const ENTRY_BYTES: usize = 96;
 
-/// A flush writes about 50 KiB in addition to its data, mostly to the file system's journal. That is a small part of what
-/// the log writes for this many batches, or for this many bytes.
-pub(super) const WORTHWHILE_BATCHES: u64 = 256;
-pub(super) const WORTHWHILE_BYTES: usize = 256 << 10;
-
 /// A key and its new value; `None` is a deletion.
 pub(super) type Change = (Bytes, Option<Bytes>);
 
@@ -30,10 +25,6 @@ struct Changes {
 }
 
 impl Changes {
-    fn len(&self) -> usize {
-        self.map.len() + self.tail.len()
-    }
-
     /// The position of `key` in `tail`, or the position at which it belongs.
     fn search(&self, key: &[u8]) -> Result<usize, usize> {
         self.tail.binary_search_by(|(other, _)| other[..].cmp(key))
@@ -69,10 +60,6 @@ pub(super) struct Generation {
     pub(crate) applied: u64,
     /// The number of write batches that were buffered so far, including those that are already flushed.
     pub(crate) batches: u64,
-    /// See [`Generation::is_worth_flushing`]. It never becomes false again.
-    is_worth_flushing: bool,
-    /// The number of write batches in this generation.
-    own_batches: u64,
 }
 
 impl Generation {
@@ -89,7 +76,6 @@ impl Generation {
         assert!(applied >= self.applied, "{applied} after {}", self.applied);
         self.applied = applied;
         self.batches += 1;
-        self.own_batches += 1;
 
         // Only the revisions can have millions of writes in one batch.
         let revisions = &mut self.tables[Table::Revisions.index()];
@@ -100,28 +86,9 @@ impl Generation {
                 Write::Delete { table, key } => self.set(table, key, None),
             }
         }
-
-        let is_large = self.own_batches >= WORTHWHILE_BATCHES || self.bytes >= WORTHWHILE_BYTES;
-        // Every batch writes one record of this table: the applied index.
-        let changes_metadata = self.tables[Table::Meta.index()].len() > 1;
-        self.is_worth_flushing |= is_large || changes_metadata;
-    }
-
-    /// False while this holds only a few small changes of keys and leases.
-    ///
-    /// Other changes are rare, and should not wait. A compaction frees its space only with a flush. And a restarted member
-    /// should know its members, users and alarms before a leader confirms the end of its log.
-    pub(crate) fn is_worth_flushing(&self) -> bool {
-        self.is_worth_flushing
     }
 
     fn set(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
-        self.is_worth_flushing |= match table {
-            Table::Revisions => value.is_none(),
-            Table::Meta | Table::Leases | Table::V2 => false,
-            Table::Members | Table::Alarms | Table::Users | Table::Roles => true,
-        };
-
         let entry = ENTRY_BYTES + key.len();
         let size = |value: &Option<Bytes>| entry + value.as_ref().map_or(0, Bytes::len);
         self.bytes += size(&value);

@@ -2,7 +2,7 @@
 //!
 //! Writes are readable at once. A flush takes all buffered writes as one *generation*, waits until their log entries are
 //! durable, and commits them. So the files are never ahead of the log, and after a crash they end with some generation.
-//! A background thread flushes when enough is buffered, and rewrites the segments that compactions have left half dead.
+//! A background thread flushes regularly, and rewrites the segments that compactions have left half dead.
 
 mod files;
 mod format;
@@ -39,10 +39,8 @@ use crate::tables::successor::{Ready, Replaced};
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Longest time a write stays only in the buffer, unless it is deferred.
+    /// Longest time a write stays only in the buffer.
     pub interval: Duration,
-    /// If true, the interval begins only once the buffer is worth the fixed cost of a flush.
-    pub defers_small_flushes: bool,
     /// With this many buffered bytes, flush without waiting for the interval.
     pub bytes: usize,
     /// The size at which a segment of small tables ends. Tests lower it.
@@ -52,25 +50,11 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Options {
         Options {
-            // A flush takes three syncs, which delay the log's syncs.
-            interval: Duration::from_secs(1),
-            defers_small_flushes: false,
+            // A flush takes three syncs, and writes about 50 KiB in addition to its data. A shorter interval wears out the
+            // disk of a quiet member. With a longer one, a copy of the tables lacks more writes.
+            interval: Duration::from_secs(5),
             bytes: capacity() / 4,
             min_file_bytes: 1 << 20,
-        }
-    }
-}
-
-impl Options {
-    /// Returns how long the flush of `generation` may wait. `None` if it waits for more writes.
-    fn flush_delay(&self, generation: &Generation) -> Option<Duration> {
-        let is_deferred = self.defers_small_flushes && !generation.is_worth_flushing();
-        if generation.bytes >= self.bytes {
-            Some(Duration::ZERO)
-        } else if generation.bytes == 0 || is_deferred {
-            None
-        } else {
-            Some(self.interval)
         }
     }
 }
@@ -209,16 +193,16 @@ impl Tables {
         let shared = &self.shared;
         let (before, after) = {
             let active = &mut shared.contents.write().active;
-            let before = shared.options.flush_delay(active);
+            let before = active.bytes;
             active.apply(batch, applied);
             shared.waiting_bytes.store(active.bytes, Ordering::Relaxed);
-            (before, shared.options.flush_delay(active))
+            (before, active.bytes)
         };
 
-        if after != before
-            && let Some(delay) = after
-        {
-            shared.schedule(delay);
+        if before < shared.options.bytes && after >= shared.options.bytes {
+            shared.schedule(Duration::ZERO);
+        } else if before == 0 {
+            shared.schedule(shared.options.interval);
         }
     }
 
@@ -275,17 +259,6 @@ impl Tables {
     /// The bytes that are not flushed yet.
     pub fn buffered(&self) -> u64 {
         self.shared.contents.read().buffered()
-    }
-
-    /// Like [`Tables::buffered`], but 0 while the flush waits for more writes.
-    pub fn soon_flushed(&self) -> u64 {
-        let contents = self.shared.contents.read();
-        let is_scheduled = self.shared.options.flush_delay(&contents.active).is_some();
-        if is_scheduled || contents.frozen.is_some() {
-            contents.buffered()
-        } else {
-            0
-        }
     }
 
     /// The bytes of the files and of the buffer.
@@ -631,10 +604,12 @@ impl Shared {
         });
 
         // The active generation may have asked for this step, which has committed an older one.
-        let delay = self.options.flush_delay(&self.contents.read().active);
-        match (is_unfinished, delay) {
-            (Ok(true), _) => self.schedule(LOG_POLL),
-            (Ok(false), Some(delay)) => self.schedule(delay.max(LOG_POLL)),
+        let waiting = self.waiting_bytes.load(Ordering::Relaxed);
+        match is_unfinished {
+            Ok(is_unfinished) if is_unfinished || waiting >= self.options.bytes => {
+                self.schedule(LOG_POLL)
+            }
+            Ok(_) if waiting > 0 => self.schedule(self.options.interval),
             _ => {}
         }
     }

@@ -18,7 +18,6 @@ const DIR: &str = "/snap";
 fn lazy() -> Options {
     Options {
         interval: Duration::from_secs(3600),
-        defers_small_flushes: false,
         bytes: usize::MAX,
         min_file_bytes: 16 << 10,
     }
@@ -310,53 +309,6 @@ fn a_write_is_flushed_after_the_interval() {
     tables.write(put(1, "one"), 7);
     block_until("the write is flushed", || tables.flushed() == 7);
     assert!(start.elapsed() >= interval);
-}
-
-/// Opens tables that flush at once, unless they defer it.
-fn open_deferring() -> Tables {
-    let options = Options {
-        interval: Duration::ZERO,
-        defers_small_flushes: true,
-        ..lazy()
-    };
-    open(&SimDisk::new(1), options)
-}
-
-#[test]
-fn small_writes_share_one_flush() {
-    let tables = open_deferring();
-    let commits = tables.commits();
-    let last = generation::WORTHWHILE_BATCHES;
-
-    for index in 1..last {
-        let mut batch = put(index, "small");
-        batch.put(Table::Meta, "applied", index.to_string());
-        batch.put(Table::Leases, "lease", "granted");
-        tables.write(batch, index);
-        assert_eq!(tables.soon_flushed(), 0);
-    }
-
-    tables.write(put(last, "small"), last);
-    block_until("the writes are flushed", || tables.flushed() == last);
-    assert_eq!(tables.commits(), commits + 1);
-}
-
-#[test]
-fn large_and_rare_writes_do_not_wait_for_more() {
-    let large = put(2, vec![7; generation::WORTHWHILE_BYTES]);
-    let compaction = delete(1..2);
-    let mut user = Batch::default();
-    user.put(Table::Users, "root", "password");
-    let mut metadata = Batch::default();
-    metadata.put(Table::Meta, "applied", "2");
-    metadata.put(Table::Meta, "auth", "on");
-
-    for batch in [large, compaction, user, metadata] {
-        let tables = open_deferring();
-        tables.write(put(1, "small"), 1);
-        tables.write(batch, 2);
-        block_until("the writes are flushed", || tables.flushed() == 2);
-    }
 }
 
 #[test]

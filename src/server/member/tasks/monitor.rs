@@ -133,7 +133,7 @@ pub(crate) async fn watch_memory(node: Node, stop: CancellationToken) {
 
         let expiry = node.query_local(|machine| machine.reserved_bytes());
         process_memory::reserve(expiry);
-        node.tables().soon_flushed() as usize
+        node.tables().buffered() as usize
     };
 
     let enforce = kv_overload::enforce(node.threads().clone(), limit_cache, unflushed);
