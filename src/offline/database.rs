@@ -15,11 +15,8 @@ use kv_raft::StoppedMember;
 use kv_state::machine::snapshot::{Export, ReadError, Status};
 use kv_state::machine::{Machine, snapshot};
 use kv_state::mvcc::{HashKv, Store};
-use kv_storage::disk::{DirLock, RealDisk};
-use kv_storage::tables::Tables;
-use kv_storage::tables::successor;
-use kv_storage::wal::Position;
-use kv_storage::{disk, wal};
+use kv_storage::disk::{self, DirLock, RealDisk};
+use kv_storage::tables::{Stored, Tables, successor};
 
 use super::etcd::{EtcdFile, check_not_moved};
 use super::saved::{Saved, Sha};
@@ -39,8 +36,7 @@ pub fn stat(path: &Path) -> Result<(), Failure> {
 /// A database that is open for reading.
 pub enum Database {
     Saved(Saved),
-    Member(MemberTables),
-    Replayed(Box<Replayed>),
+    Member(Box<MemberState>),
     Etcd(Box<EtcdFile>),
 }
 
@@ -51,11 +47,8 @@ impl Database {
         let refused = |error| Reason::open(path.display(), &error);
         let real = path.canonicalize().map_err(refused)?;
 
-        let dir = real.parent().filter(|_| real.ends_with("db"));
-        if let Some(dir) = dir
-            && kv_storage::tables::exists(&RealDisk, dir)
-        {
-            return Database::of_member(dir, timeout);
+        if Stored::is_at(&real) {
+            return Ok(Database::Member(MemberState::open(&real, timeout)?.into()));
         }
 
         let saved = Saved::open(path).map_err(refused)?;
@@ -66,39 +59,12 @@ impl Database {
         })
     }
 
-    /// Opens the tables in `snap`. If the member was killed, its last writes are only in its log.
-    fn of_member(snap: &Path, timeout: Duration) -> Result<Database, Failure> {
-        let log = snap.with_file_name("wal");
-        let member = MemberTables::open(snap, timeout)?;
-        if member.includes(&log) {
-            return Ok(Database::Member(member));
-        }
-
-        // The replay locks the directory itself.
-        drop(member);
-        let replayed = Replayed::open(snap);
-        let is_whole =
-            |replayed: &Replayed| replayed.member.committed >= replayed.member.last.index;
-        if !replayed.as_ref().is_some_and(is_whole) {
-            kv_cmdline::remark(format_args!(
-                "Warning: the write-ahead log in {} may have changes that are not in this database yet. To include them, \
-                 start and stop the member once, with --force-new-cluster if the other members are lost.",
-                log.display()
-            ));
-        }
-
-        match replayed {
-            Some(replayed) => Ok(Database::Replayed(replayed.into())),
-            None => MemberTables::open(snap, timeout).map(Database::Member),
-        }
-    }
-
     /// Verifies the SHA-256 digest at the end of the file.
     pub fn check_digest(&self) -> Result<(), Failure> {
         let saved = match self {
             Database::Saved(saved) => saved,
             Database::Etcd(file) => &file.saved,
-            Database::Member(_) | Database::Replayed(_) => return Err(WITHOUT_DIGEST.into()),
+            Database::Member(_) => return Err(WITHOUT_DIGEST.into()),
         };
 
         let expected = saved.digest().ok_or(WITHOUT_DIGEST)?;
@@ -152,10 +118,6 @@ impl Database {
         match self {
             Database::Saved(saved) => snapshot::try_read(&mut bar.wrap_read(saved.stream()), keep),
             Database::Member(member) => {
-                let stream = ExportReader::new(&member.machine()?, &member.tables);
-                snapshot::try_read(&mut bar.wrap_read(stream), keep)
-            }
-            Database::Replayed(member) => {
                 let stream = ExportReader::new(&member.machine, &*member.view);
                 snapshot::try_read(&mut bar.wrap_read(stream), keep)
             }
@@ -178,11 +140,7 @@ impl Database {
                 let store = Store::restore(&view, 0)?;
                 hash(&store, &view, revision)
             }
-            Database::Member(member) => {
-                let machine = member.machine()?;
-                hash(&machine.store, &member.tables, revision)
-            }
-            Database::Replayed(member) => hash(&member.machine.store, &*member.view, revision),
+            Database::Member(member) => hash(&member.machine.store, &*member.view, revision),
             Database::Etcd(file) => {
                 self.check_etcd_digest()?;
                 file.contents()?;
@@ -237,72 +195,119 @@ impl MemberTables {
         let (data_dir, _) = kv_etcd_files::dirs::own_dirs(Path::new(data_dir), None);
         let snap = data_dir.join("member/snap");
         stat(&snap.join("db"))?;
-        MemberTables::open(&snap, timeout)
-    }
 
-    /// Opens the tables in `snap`, a subdirectory of the member's directory.
-    fn open(snap: &Path, timeout: Duration) -> Result<MemberTables, Failure> {
-        let member = snap.parent().unwrap_or(snap);
-        let lock = retry_while_in_use(timeout, || disk::lock_dir(member))?;
-        let open = || {
-            // If the member stopped while a snapshot was replacing its storage engine's files, finish that replacement
-            // first.
-            successor::recover(&RealDisk, snap)?;
-            Tables::open_offline(snap)
-        };
+        let lock = retry_while_in_use(timeout, || disk::lock_dir(&data_dir.join("member")))?;
+        // The member may have stopped while a snapshot was replacing its tables.
+        successor::recover(&RealDisk, &snap)?;
         Ok(MemberTables {
-            tables: open()?,
+            tables: Tables::open_offline(&snap)?,
             _lock: lock,
         })
     }
-
-    /// Returns true if the write-ahead log in `log` is readable, and has no entry that these tables lack.
-    fn includes(&self, log: &Path) -> bool {
-        let flushed = self.tables.flushed();
-        let is_whole = |end: Option<Position>| end.is_none_or(|end| end.index <= flushed);
-        wal::end(&RealDisk, log).is_ok_and(is_whole)
-    }
-
-    /// Loads the state machine, and fails if the tables are incomplete. A server would refuse such tables, but a
-    /// restore from them would lose data silently.
-    fn machine(&self) -> Result<Machine, Fault> {
-        let machine = Machine::restore(&self.tables, &Default::default())?;
-        let applied = machine.applied().map(|last| last.index);
-        if applied == Some(self.tables.flushed()) {
-            Ok(machine)
-        } else {
-            Err(Fault::damaged(
-                "the tables of this member",
-                "they are incomplete, probably because a restore was interrupted; restore the snapshot again",
-            ))
-        }
-    }
 }
 
-/// The state of a stopped member after the last entry that its log records as committed.
-pub struct Replayed {
+/// The state in the files of a stopped member, or in a copy of them. Reading it changes no file.
+pub struct MemberState {
     machine: Machine,
     view: Box<dyn View + Send + Sync>,
-    /// Holds the directory lock.
-    member: StoppedMember,
+    _lock: Option<DirLock>,
 }
 
-impl Replayed {
-    /// Returns `None` if the log is not next to `snap`, is damaged, or does not continue the tables.
-    fn open(snap: &Path) -> Option<Replayed> {
-        if !snap.ends_with("member/snap") {
-            return None;
+impl MemberState {
+    /// Reads the tables in `db`, and the committed entries of their log. Warns if writes may be missing.
+    fn open(db: &Path, timeout: Duration) -> Result<MemberState, Failure> {
+        let member = db.ancestors().nth(2).filter(|_| db.ends_with("snap/db"));
+        let Some(member) = member else {
+            return MemberState::of_tables(db, None).inspect(|_| warn_of_missing_log(db));
+        };
+
+        // Only a running member is an error. The tables can be read without a usable log.
+        let replayed = retry_while_in_use(timeout, || match MemberState::replay(member) {
+            Err(fault @ Fault::InUse(_)) => Err(fault),
+            replayed => Ok(replayed),
+        });
+        let fault = match replayed? {
+            Ok(state) => return Ok(state),
+            Err(fault) => fault,
+        };
+
+        let lock = retry_while_in_use(timeout, || disk::lock_dir(member))?;
+        let newest = successor::newest_tables(&member.join("snap"));
+        let state = MemberState::of_tables(&newest, Some(lock))?;
+
+        let log = member.join("wal");
+        let is_empty = log.read_dir().is_ok_and(|mut files| files.next().is_none());
+        if log.exists() && !is_empty {
+            kv_cmdline::remark(format_args!(
+                "Warning: the write-ahead log in {} cannot be used, so the writes of the last seconds may be missing: {fault}. \
+                 If this is a copy, start and stop the member once, and copy it again.",
+                log.display()
+            ));
+        } else {
+            warn_of_missing_log(db);
+        }
+        Ok(state)
+    }
+
+    /// Applies the entries that the log in the directory `member` records as committed.
+    fn replay(member: &Path) -> Result<MemberState, Fault> {
+        let stopped = StoppedMember::open(member, None)?;
+        let (machine, view, _) = stopped.load(stopped.committed)?;
+
+        if machine
+            .applied()
+            .is_none_or(|applied| applied.index < stopped.last.index)
+        {
+            kv_cmdline::remark(format_args!(
+                "Warning: the write-ahead log in {} may have changes that are not in this database yet. To include them, \
+                 start and stop the member once, with --force-new-cluster if the other members are lost.",
+                member.join("wal").display()
+            ));
         }
 
-        let data_dir = snap.parent()?.parent()?;
-        let member = StoppedMember::open(data_dir, None).ok()?;
-        let (machine, view, _) = member.load(member.committed).ok()?;
-        Some(Replayed {
+        Ok(MemberState {
             machine,
             view: Box::new(view),
-            member,
+            _lock: Some(stopped.lock),
         })
     }
+
+    /// Reads only the tables, and fails if they are incomplete. A server would refuse such tables, but a restore from
+    /// them would lose data silently.
+    fn of_tables(db: &Path, lock: Option<DirLock>) -> Result<MemberState, Failure> {
+        let tables = Stored::read(db).map_err(unreadable_tables)?;
+        let machine = Machine::restore(&tables, &Default::default()).map_err(unreadable_tables)?;
+        if machine.applied().map(|last| last.index) != Some(tables.applied) {
+            return Err(Fault::damaged(
+                "the tables of this member",
+                "they are incomplete, probably because a restore was interrupted; restore the snapshot again. \
+                 The tables of a new member are also incomplete for its first seconds",
+            ).into());
+        }
+
+        Ok(MemberState {
+            machine,
+            view: Box::new(tables),
+            _lock: lock,
+        })
+    }
+}
+
+fn warn_of_missing_log(db: &Path) {
+    kv_cmdline::remark(format_args!(
+        "Warning: {} has no write-ahead log beside it. Unless its member had stopped cleanly, the writes of the last \
+         seconds may be missing.",
+        db.display()
+    ));
+}
+
+fn unreadable_tables(fault: Fault) -> Failure {
+    if !fault.is_damage() {
+        return fault.into();
+    }
+    Failure::from(fault).map(|text| {
+        format!("{text}; if this is a copy of a running member, copy it again, or use `kv snapshot save`")
+    })
 }
 
 /// Retries `open` for up to `timeout` while a directory is in use; zero means no limit.

@@ -20,7 +20,7 @@ use std::{fs, io};
 use kv_base::Fault;
 use kv_base::tables::Result;
 
-use crate::disk::{Disk, File, RealDisk, is_missing, read_text, remove_if_there, replace_text};
+use crate::disk::{Disk, File, ReadOnlyDisk, RealDisk, read_text, remove_if_there, replace_text};
 
 /// One record that is replaced atomically. A simulation has its own implementation, because sled uses real files.
 pub trait Catalog: Send {
@@ -62,11 +62,9 @@ impl Sled {
         // The last process may have ended before its sync. What it wrote must be durable before anything depends on it.
         sync_all(dir)?;
 
-        let current = read_text(&RealDisk, &dir.join(CURRENT))?;
-        let current = current.map(|text| text.parse()).transpose();
         Ok(Sled {
             dir: dir.to_path_buf(),
-            current: current.map_err(|_| damaged(&dir.join(CURRENT), "it is not a number"))?,
+            current: read_current(dir)?,
             open: None,
         })
     }
@@ -102,18 +100,7 @@ impl Catalog for Sled {
             return Ok(None);
         };
 
-        let path = self.dir.join(current.to_string());
-        let copy = self.dir.join(COPY);
-        remove_if_there(&RealDisk, &copy)?;
-        match copy_all(&path, &copy) {
-            Err(fault) if is_missing(&fault) => return Err(damaged(&path, "it is missing")),
-            copied => copied?,
-        }
-
-        let record = open(&copy).and_then(|db| db.get(KEY));
-        RealDisk.remove(&copy)?;
-        let record = record.map_err(|error| fault(&path, error))?;
-        Ok(record.map(|record| record.to_vec()))
+        read_copy(&self.dir.join(current.to_string()), &self.dir.join(COPY))
     }
 
     fn write(&mut self, record: &[u8]) -> Result<()> {
@@ -126,6 +113,46 @@ impl Catalog for Sled {
             _ => self.replace(record),
         }
     }
+}
+
+/// Reads the catalog in `dir`, which may be read-only.
+pub(crate) fn read(dir: &Path) -> Result<Option<Vec<u8>>> {
+    let Some(current) = read_current(dir)? else {
+        return Ok(None);
+    };
+
+    let path = dir.join(current.to_string());
+    let name = format!(".kv-catalog-{:016x}", fastrand::u64(..));
+    // A container may lack the first directory.
+    let mut faults = Vec::new();
+    for place in [&std::env::temp_dir(), Path::new("/dev/shm"), dir] {
+        match read_copy(&path, &place.join(&name)) {
+            Err(fault @ Fault::Io { .. }) => faults.push(fault),
+            record => return record,
+        }
+    }
+    Err(faults.remove(0))
+}
+
+fn read_current(dir: &Path) -> Result<Option<u64>> {
+    let path = dir.join(CURRENT);
+    let text = read_text(&ReadOnlyDisk, &path)?;
+    let current = text.map(|text| text.parse()).transpose();
+    current.map_err(|_| damaged(&path, "it is not a number"))
+}
+
+/// Reads the record of the database at `path`, through a temporary `copy`.
+fn read_copy(path: &Path, copy: &Path) -> Result<Option<Vec<u8>>> {
+    if path.try_exists().is_ok_and(|exists| !exists) {
+        return Err(damaged(path, "it is missing"));
+    }
+    remove_if_there(&RealDisk, copy)?;
+    copy_all(path, copy).inspect_err(|_| drop(RealDisk.remove(copy)))?;
+
+    let record = open(copy).and_then(|db| db.get(KEY));
+    RealDisk.remove(copy)?;
+    let record = record.map_err(|error| fault(path, error))?;
+    Ok(record.map(|record| record.to_vec()))
 }
 
 fn open(path: &Path) -> sled::Result<sled::Db> {
@@ -153,12 +180,11 @@ fn sync_all(path: &Path) -> Result<()> {
 
 /// Copies a file, or a directory with all that is in it.
 fn copy_all(from: &Path, to: &Path) -> Result<()> {
-    let failed = |error| Fault::io("copy", from, error);
     if !from.is_dir() {
-        return copy_contents(from, to).map_err(failed);
+        return copy_contents(from, to).map_err(|error| Fault::io("copy", from, error));
     }
 
-    fs::create_dir(to).map_err(failed)?;
+    fs::create_dir(to).map_err(|error| Fault::io("create temporary directory", to, error))?;
     let copy = |path: &PathBuf| copy_all(path, &to.join(path.file_name().unwrap_or_default()));
     RealDisk.list(from)?.iter().try_for_each(copy)
 }

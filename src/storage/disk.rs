@@ -264,6 +264,50 @@ impl Disk for RealDisk {
     }
 }
 
+/// The operating system's file system, for commands that only read. It needs no write access, and each change fails.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadOnlyDisk;
+
+fn read_only(path: &Path) -> Fault {
+    Fault::io("change", path, io::ErrorKind::ReadOnlyFilesystem.into())
+}
+
+impl Disk for ReadOnlyDisk {
+    fn create_dir(&self, path: &Path) -> Result<()> {
+        Err(read_only(path))
+    }
+
+    fn list(&self, dir: &Path) -> Result<Vec<PathBuf>> {
+        RealDisk.list(dir)
+    }
+
+    fn open(&self, path: &Path, _: bool) -> Result<Arc<dyn File>> {
+        let file = fs::File::open(path).map_err(|error| Fault::io("open", path, error))?;
+        let path = path.to_path_buf();
+        Ok(Arc::new(RealFile { path, file }))
+    }
+
+    fn rename(&self, from: &Path, _: &Path) -> Result<()> {
+        Err(read_only(from))
+    }
+
+    fn remove(&self, path: &Path) -> Result<()> {
+        Err(read_only(path))
+    }
+
+    fn sync_dir(&self, dir: &Path) -> Result<()> {
+        Err(read_only(dir))
+    }
+
+    fn open_catalog(&self, dir: &Path) -> Result<Box<dyn Catalog>> {
+        Err(read_only(dir))
+    }
+
+    fn lock(&self, dir: &Path) -> Result<DirLock> {
+        RealDisk.lock(dir)
+    }
+}
+
 /// Unlocks the file when dropped. Closing is not enough: a child process shares the file between `fork` and `exec`.
 struct Locked(fs::File);
 

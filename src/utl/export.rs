@@ -1,6 +1,5 @@
 //! `export`: writes data directories for the real etcd.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -66,7 +65,6 @@ impl Export {
 
         let wal_dir = Some(Path::new(&self.wal_dir)).filter(|_| !self.wal_dir.is_empty());
         let (data_dir, wal_dir) = dirs::own_dirs(Path::new(&self.data_dir), wal_dir);
-        check_owner(&data_dir)?;
         let open = || StoppedMember::open(&data_dir, wal_dir.as_deref());
         let member = database::retry_while_in_use(globals.timeout, open)?;
 
@@ -93,6 +91,7 @@ impl Export {
         }
 
         let bar = progress::time(globals.voice, format!("reading {}", self.data_dir));
+        // The saved commit index can be behind acknowledged writes, so all entries are applied.
         let (machine, view, bytes) = member.load(member.last.index)?;
         bar.finish_and_clear();
 
@@ -126,22 +125,6 @@ impl Export {
             "revision": machine.store.revision(),
             "data_dirs": Vec::from_iter(dirs.iter().map(|dir| dir.to_string_lossy())),
         }))
-    }
-}
-
-/// Fails if the data directory belongs to another user. Opening the storage engine creates files, which the member
-/// could then not read.
-fn check_owner(data_dir: &Path) -> Result<(), Failure> {
-    match data_dir
-        .join("member")
-        .metadata()
-        .map(|metadata| metadata.uid())
-    {
-        Ok(owner) if owner != rustix::process::geteuid().as_raw() => Err(Failure::error(format!(
-            "cannot open {}: it belongs to another user; run the export with `sudo -u '#{owner}'`",
-            data_dir.display()
-        ))),
-        _ => Ok(()),
     }
 }
 

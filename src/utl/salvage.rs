@@ -24,7 +24,7 @@ use kv_state::lease::LeaseId;
 use kv_state::machine::Machine;
 use kv_state::mvcc::record::{self, Encoder, Record};
 use kv_state::mvcc::{Revision, compact};
-use kv_storage::disk::{self, RealDisk};
+use kv_storage::disk::{self, ReadOnlyDisk};
 use kv_storage::tables::{Remains, Salvaged, Tables};
 use kv_storage::wal;
 use kv_text::{go, quote_for_shell};
@@ -54,7 +54,7 @@ impl Salvage {
     pub(super) fn run(self, globals: &Globals) -> std::result::Result<(), Failure> {
         let (data_dir, wal) =
             kv_etcd_files::dirs::own_dirs(&self.data_dir, self.wal_dir.as_deref());
-        let (member, wal, snap) = kv_raft::member_dirs(&data_dir, wal.as_deref());
+        let (member, wal, snap) = kv_raft::StoppedMember::dirs(&data_dir, wal.as_deref());
 
         let real = |dir: &Path| dir.canonicalize().unwrap_or(dir.into());
         let refused = |why| Err(format!("cannot salvage {}: {why}", data_dir.display()).into());
@@ -81,7 +81,7 @@ impl Salvage {
 
 /// Writes the snapshot `file`, and returns the report as text and as JSON.
 fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
-    kv_raft::check_pair(&RealDisk, wal, snap)?;
+    kv_raft::check_pair(&ReadOnlyDisk, wal, snap)?;
     let remains = Remains::read(snap)?;
     let scratch = Scratch::beside(file)?;
     let tables = Tables::open_offline(&scratch.join("tables"))?;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::harness::files::contents;
 use crate::harness::shell::Fixture;
 use crate::harness::wait_within;
 
@@ -18,4 +19,87 @@ fn tables_of_a_quiet_member_have_each_write_within_seconds() {
             member.sh(copy).1.contains(&format!(r#""Keys" : {keys}"#))
         });
     }
+}
+
+/// Returns a killed member with the key `flushed` in its tables, and `logged` only in its log.
+fn killed_member() -> Fixture {
+    let mut member = Fixture::with_flags(1, &["--backend-batch-interval=1h"]);
+    // The last entry records that the put is committed.
+    let writes = "kv put flushed 1 && kv defrag && kv put logged 1 && kv lease grant 600";
+    member.check(&[(writes, 0, "granted")]);
+    member.servers[0].kill();
+    member
+}
+
+#[test]
+fn tools_say_what_a_copy_without_its_log_may_lack() {
+    let restore = "kv utl snapshot restore --skip-hash-check";
+    killed_member().check(&[
+        (
+            "cp -R m0/data/member/snap/db backup.db && rm -r m0/data/member/wal",
+            0,
+            "",
+        ),
+        (
+            "kv utl snapshot status backup.db -w fields",
+            0,
+            r#""Keys" : 1"#,
+        ),
+        (
+            &format!("{restore} backup.db --data-dir=a"),
+            0,
+            "last seconds may be missing",
+        ),
+        (
+            &format!("{restore} m0/data/member/snap/db --data-dir=b"),
+            0,
+            "last seconds may be missing",
+        ),
+        (
+            "kv utl export --data-dir=m0/data --to=c",
+            1,
+            "last seconds may then be missing",
+        ),
+    ]);
+}
+
+/// Runs each command that only reads on the copy `member.bak`, through the command `wrapper`.
+fn read_copy(wrapper: &str) {
+    let member = killed_member();
+    member.check(&[("mv m0/data/member member.bak", 0, "")]);
+    let files = || contents(&member.dir().join("member.bak"));
+    let before = files();
+
+    for (command, printed) in [
+        (
+            "snapshot status member.bak/snap/db -w fields",
+            r#""Keys" : 2"#,
+        ),
+        (
+            "hashkv member.bak/snap/db -w fields",
+            r#""Hash revision" : 3"#,
+        ),
+        (
+            "snapshot restore member.bak/snap/db --skip-hash-check -w json",
+            r#""keys":2"#,
+        ),
+        ("export --data-dir=member.bak --to=exported", "2 keys"),
+        ("salvage member.bak salvaged.db", "2 keys"),
+    ] {
+        member.check(&[(&format!("{wrapper} kv utl {command}"), 0, printed)]);
+    }
+    assert!(files() == before, "a command has changed the copy");
+}
+
+#[test]
+fn complete_copy_works_under_any_name_and_without_a_temporary_directory() {
+    read_copy("TMPDIR=missing");
+}
+
+#[test]
+#[ignore = "full set: needs user namespaces"]
+fn commands_that_only_read_work_on_a_read_only_directory() {
+    read_copy(
+        r#"TMPDIR=missing unshare -rm sh -c 'mount --bind -o ro member.bak member.bak && exec "$0" "$@"'"#,
+    );
 }

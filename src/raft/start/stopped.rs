@@ -1,22 +1,19 @@
 //! Reads the state of a stopped member, including the entries that are only in its log.
 //!
-//! All entries are applied, because the saved commit index can be behind acknowledged writes. The changes stay in
-//! memory: if the member starts again, a leader may still overwrite uncommitted entries.
+//! The changes stay in memory: if the member starts again, a leader may still overwrite uncommitted entries. No file
+//! changes, so the directory can be read-only.
 
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kv_base::tables::{Batch, Budget, Memory, Pair, Table, View};
 use kv_base::{Fault, tables};
 use kv_state::machine::{Command, Context, Machine, command};
-use kv_storage::disk::RealDisk;
-use kv_storage::tables::Tables;
-use kv_storage::tables::successor;
+use kv_storage::disk::{self, DirLock, ReadOnlyDisk};
+use kv_storage::tables::{Stored, check_format, successor};
 use kv_storage::wal;
-use kv_storage::wal::{Position, Wal};
+use kv_storage::wal::Position;
 
-use super::data_dir::DataDir;
 use super::{data_dir, pair};
 use crate::identity::Identity;
 use crate::log::entry;
@@ -32,32 +29,48 @@ pub struct StoppedMember {
     /// The index of the last entry that the log records as committed.
     pub committed: u64,
     purged: Option<Position>,
-    wal: Wal,
-    dir: DataDir,
+    wal: wal::Reader,
+    member: PathBuf,
+    snap: PathBuf,
+    pub lock: DirLock,
 }
 
 impl StoppedMember {
+    /// Like [`crate::member_dirs`], but `path` can also be a copy of the directory `member`, under any name.
+    pub fn dirs(path: &Path, wal: Option<&Path>) -> (PathBuf, PathBuf, PathBuf) {
+        let snap = path.join("snap");
+        if path.join("member").exists() || !snap.is_dir() {
+            return data_dir::member_dirs(path, wal);
+        }
+
+        let wal = wal.map_or_else(|| path.join("wal"), Path::to_path_buf);
+        (path.to_path_buf(), wal, snap)
+    }
+
     /// Locks the directory and opens the log. Fails if there is no member with data.
     pub fn open(path: &Path, wal_dir: Option<&Path>) -> Result<StoppedMember, Fault> {
         let refused =
             |reason| Fault::WrongFiles(format!("cannot read {}: {reason}", path.display()));
-        let (_, wal, snap) = data_dir::member_dirs(path, wal_dir);
-        if !kv_storage::tables::exists(&RealDisk, &snap) {
+        let (member, wal, snap) = StoppedMember::dirs(path, wal_dir);
+        check_format(&ReadOnlyDisk, &snap)?;
+        if !Stored::is_at(&successor::newest_tables(&snap)) {
             return Err(refused(
                 "it has no data of kv; pass the member's --data-dir",
             ));
         }
-        if !data_dir::has_log(&RealDisk, &wal)? {
-            return Err(refused("its log is missing; pass the member's --wal-dir"));
-        }
 
-        let dir = DataDir::open(&RealDisk, path, wal_dir)?;
-        pair::check(&RealDisk, &dir)?;
+        let lock = disk::lock_dir(&member)?;
+        pair::check_pair(&ReadOnlyDisk, &wal, &snap)?;
         let options = wal::Options {
             check_entry: entry::check_level,
             ..wal::Options::default()
         };
-        let (wal, found) = Wal::open(Arc::new(RealDisk), &dir.wal, options, Box::new(|_| {}))?;
+        let Some((wal, found)) = wal::Reader::open(&wal, &options)? else {
+            return Err(refused(
+                "its log is missing; pass the member's --wal-dir. If the log is lost, first restore member/snap/db with \
+                 `kv utl snapshot restore --skip-hash-check`. The writes of the last seconds may then be missing",
+            ));
+        };
 
         let committed = found
             .committed
@@ -75,15 +88,16 @@ impl StoppedMember {
             committed: committed.map_or(0, |id| id.index()),
             purged: found.purged,
             wal,
-            dir,
+            member,
+            snap,
+            lock,
         })
     }
 
     /// Returns the state with the log applied up to index `end`, its revisions, and about how many bytes its tables have.
     pub fn load(&self, end: u64) -> Result<(Machine, impl View + use<>, u64), Fault> {
-        let snap = &self.dir.snap;
-        let was_replaced = successor::recover(&RealDisk, snap)?;
-        let tables = Tables::open_offline(snap)?;
+        let was_replaced = successor::is_ahead(&ReadOnlyDisk, &self.snap);
+        let tables = Stored::read(&successor::newest_tables(&self.snap))?;
         let mut machine = Machine::restore(&tables, &Default::default())?;
 
         let applied = machine.applied().as_ref().map(entry::log_id_from);
@@ -91,14 +105,7 @@ impl StoppedMember {
         let last = Some(log_id(self.last));
         let purged = self.purged.map(log_id);
         let term_at = |index| Ok(self.read(index)?[0].term);
-        data_dir::check_order(
-            &self.dir.member,
-            applied,
-            last,
-            purged,
-            was_replaced,
-            term_at,
-        )?;
+        data_dir::check_order(&self.member, applied, last, purged, was_replaced, term_at)?;
 
         let view = Overlay {
             stored: tables,
@@ -183,7 +190,7 @@ pub fn apply_entry(
 /// A writable view of a stopped member's revisions that changes nothing on disk. They are read from disk, followed by
 /// the newer ones in memory. The other tables are not available: the state machine holds their content.
 struct Overlay {
-    stored: Tables,
+    stored: Stored,
     memory: Memory,
 }
 

@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use kv_base::Fault;
-use kv_base::tables::{Budget, Pair, Result, Table, View};
+use kv_base::tables::{Budget, Pair, Records, Result, Table, View};
 
 use super::format::{self, FORMAT, check_format};
 use super::generation::Generation;
@@ -31,8 +31,10 @@ use super::history::{History, Usage};
 use super::journal;
 use super::journal::{Journal, Rows};
 use super::segment::{Appender, Block, Key, Segment, damaged, take_key};
-use crate::catalog::Catalog;
-use crate::disk::{Disk, SoleHandle, is_bbolt, is_missing, remove_if_there};
+use crate::catalog::{self, Catalog};
+use crate::disk::{
+    Disk, ReadOnlyDisk, SoleHandle, is_bbolt, is_missing, read_remains, remove_if_there,
+};
 
 /// The directory of the tables. It has the name of etcd's database, so that the same paths work with `etcdutl`.
 pub(crate) const DB: &str = "db";
@@ -56,16 +58,16 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> bool {
 
 /// The contents of the tables after one commit. They stay readable after later commits, because the files are open.
 #[derive(Clone)]
-pub(super) struct Stored {
+pub struct Stored {
     /// A random number that is chosen when the tables are created.
-    pub id: u64,
+    pub(super) id: u64,
     /// The number of commits so far.
-    pub commits: u64,
+    pub(super) commits: u64,
     /// The log index of the newest write.
     pub applied: u64,
     /// The bytes of the segments and the journal.
-    pub usage: Usage,
-    pub history: History,
+    pub(super) usage: Usage,
+    pub(super) history: History,
     journal: Arc<Journal>,
 }
 
@@ -77,6 +79,19 @@ impl View for Stored {
         let next = self.journal.rows()?.range(table as u8, key).next();
         let found = next.filter(|(found, _)| *found == key);
         Ok(found.map(|(_, value)| Bytes::copy_from_slice(value)))
+    }
+
+    fn unverified_record(&self, from: &[u8]) -> Result<Option<Pair>> {
+        let one = Budget { pairs: 1, bytes: 1 };
+        let found = self.history.scan(from, None, one, |_, block, entry| {
+            Ok(block.slice(entry.value.clone()))
+        });
+        Ok(found?.pop())
+    }
+
+    fn records(&self) -> Records<'_> {
+        let mut last = None;
+        Box::new(move |key| self.history.get(key, &mut last))
     }
 
     fn scan_page(
@@ -98,6 +113,31 @@ impl View for Stored {
 }
 
 impl Stored {
+    /// Returns true if `db` is a directory of tables, whatever its name.
+    pub fn is_at(db: &Path) -> bool {
+        db.join(CATALOG).is_dir()
+    }
+
+    /// Reads the tables in the directory `db`, which no member uses. Changes nothing.
+    pub fn read(db: &Path) -> Result<Stored> {
+        let stated = read_remains(&db.join(format::FILE)).unwrap_or_default();
+        format::check_text(db, &String::from_utf8_lossy(&stated))?;
+
+        let catalog_dir = db.join(CATALOG);
+        let record = catalog::read(&catalog_dir)?.unwrap_or_default();
+        let directory = Directory {
+            disk: Arc::new(ReadOnlyDisk),
+            path: db.to_path_buf(),
+        };
+        let (stored, _) = Stored::decode(&directory, verify(&catalog_dir, &record)?)?;
+        Ok(stored)
+    }
+
+    /// The bytes of the files, without the deleted records.
+    pub fn live(&self) -> u64 {
+        self.usage.live()
+    }
+
     /// Encodes the record of the catalog.
     fn encode(&self, next_number: u32) -> Vec<u8> {
         let mut out = FORMAT.to_le_bytes().to_vec();
@@ -125,9 +165,12 @@ impl Stored {
         let [number, checksum, next_number] = [(); 3].map(|()| record.get_u32_le());
 
         let (path, file) = directory.open(number, JOURNAL, length)?;
-        let spare = directory.disk.open(&path.with_extension(SPARE), true)?;
-        let files = [file, Arc::new(SoleHandle::new(spare))];
-        let journal = Journal::new(number, path, files, length, checksum);
+        let spare = match directory.disk.open(&path.with_extension(SPARE), true) {
+            // A reader cannot create the spare, and does not use it.
+            Err(fault) if is_missing(&fault) => file.clone(),
+            spare => Arc::new(SoleHandle::new(spare?)),
+        };
+        let journal = Journal::new(number, path, [file, spare], length, checksum);
 
         let mut blocks = decode_blocks(journal.rows()?);
         let mut history = History {

@@ -27,8 +27,8 @@ use kv_runtime::{Worker, process_memory};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 pub(crate) use self::files::DB;
-pub use self::files::exists;
-use self::files::{Files, Rewrite, Stored};
+use self::files::{Files, Rewrite};
+pub use self::files::{Stored, exists};
 pub use self::format::check_format;
 use self::generation::{Change, Generation};
 use self::history::LastBlock;
@@ -426,12 +426,7 @@ impl View for Tables {
     }
 
     fn unverified_record(&self, from: &[u8]) -> Result<Option<Pair>> {
-        let history = &self.stored().history;
-        let one = Budget { pairs: 1, bytes: 1 };
-        let found = history.scan(from, None, one, |_, block, entry| {
-            Ok(block.slice(entry.value.clone()))
-        });
-        Ok(self.report(found)?.pop())
+        self.report(self.stored().unverified_record(from))
     }
 
     fn records(&self) -> Records<'_> {

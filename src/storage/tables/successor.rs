@@ -140,7 +140,7 @@ fn move_ready_files(disk: &dyn Disk, dir: &Path) -> Result<bool> {
 }
 
 /// Returns the directory of the tables that the next start would use.
-pub(crate) fn newest_tables(dir: &Path) -> PathBuf {
+pub fn newest_tables(dir: &Path) -> PathBuf {
     let ready = dir.join(READY).join(DB);
     if ready.exists() { ready } else { dir.join(DB) }
 }

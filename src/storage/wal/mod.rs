@@ -20,6 +20,7 @@ mod salvage;
 mod segment;
 mod writer;
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,11 +29,13 @@ use bytes::Bytes;
 use kv_base::Fault;
 use kv_base::tables::Result;
 
+use self::index::Published;
+use self::recover::Listing;
 pub use self::salvage::salvage;
 use self::segment::{Header, parse_name};
 pub use self::segment::{PAIR, is_own};
 pub use self::writer::Wal;
-use super::disk::{Disk, is_missing};
+use super::disk::{Disk, ReadOnlyDisk, is_missing};
 
 /// One log entry. Its data is opaque to this module.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,15 +135,28 @@ pub fn owner(disk: &dyn Disk, dir: &Path) -> Option<Owner> {
     })
 }
 
-/// The last position of the log in `dir`. `None` if there is no log, or it never had an entry. Changes nothing.
-pub fn end(disk: &dyn Disk, dir: &Path) -> Result<Option<Position>> {
-    let paths = match disk.list(dir) {
-        Err(fault) if is_missing(&fault) => return Ok(None),
-        paths => paths?,
-    };
-    match paths.iter().rfind(|path| parse_name(path).is_some()) {
-        Some(newest) => Ok(recover::read_state(disk, newest)?.last),
-        None => Ok(None),
+/// The log of a stopped member. Reading it needs no write access, and leaves a torn tail in place.
+pub struct Reader(Published);
+
+impl Reader {
+    /// Verifies the log in `dir`. `None` if there is no log.
+    pub fn open(dir: &Path, options: &Options) -> Result<Option<(Reader, Recovered)>> {
+        let listing = match Listing::of(&ReadOnlyDisk, dir) {
+            Err(fault) if is_missing(&fault) => return Ok(None),
+            listing => listing?,
+        };
+        let Some(found) = listing.read(&ReadOnlyDisk, options)? else {
+            return Ok(None);
+        };
+
+        let summary = found.summary();
+        let published = Published::new(Arc::new(ReadOnlyDisk), found.index, summary.last);
+        Ok(Some((Reader(published), summary)))
+    }
+
+    /// See [`Wal::read`].
+    pub fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>> {
+        self.0.read(range, max_bytes)
     }
 }
 

@@ -27,12 +27,12 @@ use std::path::{Path, PathBuf};
 use kv_base::Fault;
 use kv_base::tables::Result;
 
-use super::Options;
 use super::index::{Index, SegmentFile, Slot, State};
 use super::record::{
     BadFrame, Frames, Location, Record, SECTOR, Sector, classify, strip, was_written,
 };
 use super::segment::{Active, Header, PAIR, damaged, parse_name};
+use super::{Options, Recovered};
 use crate::disk::{Disk, File};
 
 /// The result of recovery.
@@ -43,6 +43,20 @@ pub(crate) struct Found {
     pub(crate) index: Index,
     pub(crate) active: Active,
     pub(crate) repaired: bool,
+}
+
+impl Found {
+    pub(crate) fn summary(&self) -> Recovered {
+        Recovered {
+            cluster_id: self.cluster_id,
+            member_id: self.member_id,
+            vote: self.state.vote.clone(),
+            committed: self.state.committed.clone(),
+            purged: self.state.purged,
+            last: self.state.last,
+            repaired: self.repaired,
+        }
+    }
 }
 
 /// The files in a log directory, by kind.
@@ -119,6 +133,17 @@ impl Listing {
             disk.sync_dir(dir)?;
         }
         Ok(found)
+    }
+
+    /// Verifies the log, and changes nothing. `None` if it has no segment.
+    pub(crate) fn read(&self, disk: &dyn Disk, options: &Options) -> Result<Option<Found>> {
+        let files = self.headers(disk, options)?;
+        if files.is_empty() {
+            return Ok(None);
+        }
+
+        let (found, _) = replay(disk, &files[stale_front(&files)..], options)?;
+        Ok(Some(found))
     }
 
     fn headers(&self, disk: &dyn Disk, options: &Options) -> Result<Vec<Segment>> {

@@ -484,16 +484,7 @@ impl Writer {
             None => fresh(&mut spares, &options)?,
         };
 
-        let recovered = Recovered {
-            cluster_id: found.cluster_id,
-            member_id: found.member_id,
-            vote: found.state.vote.clone(),
-            committed: found.state.committed.clone(),
-            purged: found.state.purged,
-            last: found.state.last,
-            repaired: found.repaired,
-        };
-
+        let recovered = found.summary();
         let options = Options {
             cluster_id: found.cluster_id,
             member_id: found.member_id,

@@ -121,7 +121,10 @@ fn owner_and_emptiness_are_readable_without_opening_the_log() {
 #[test]
 fn last_position_is_readable_without_opening_the_log() {
     let dir = TempDir::new().unwrap();
-    let read = || end(&RealDisk, &dir.path().join("wal")).unwrap();
+    let read = || {
+        let (_, found) = Reader::open(&dir.path().join("wal"), &Options::default()).unwrap()?;
+        found.last
+    };
     let position = |term, index| Some(Position { term, index });
     assert_eq!(read(), None);
     let (wal, _) = open(&dir);
