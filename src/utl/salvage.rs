@@ -7,7 +7,8 @@
 //! - A key whose newest record is known to be damaged is deleted. Its older value does not return.
 //! - A flipped bit in a record is corrected only if two checksums confirm it.
 //! - The history ends at the last damaged record, so a watcher of the restored member misses no change silently.
-//! - The report says that nothing is lost only if the log and all listed records are intact.
+//! - The report says that nothing is lost only if the log and all listed records are intact, and the tables confirm
+//!   the end of the log. A log alone cannot: erased entries look like space that was never written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -94,7 +95,10 @@ fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
         kv_raft::check_level(&entry.data)?;
     }
 
-    let mut losses = Losses::default();
+    let mut losses = Losses {
+        is_end_confirmed: entries.is_empty(),
+        ..Losses::default()
+    };
     // The log can replace the end of the journal.
     let knows_segments =
         remains.is_journal_whole || (is_log_whole && remains.has_listed_segments());
@@ -148,6 +152,8 @@ struct Losses {
     /// Whether the end of the log is lost, and whether that of the journal is.
     log: bool,
     journal: bool,
+    /// False if the log has entries that the tables lack.
+    is_end_confirmed: bool,
     /// The lease of each current key that has one.
     leases: BTreeMap<Bytes, i64>,
     /// The last copied record, and the number of later ones of which nothing is known.
@@ -265,9 +271,16 @@ impl Losses {
         }
 
         let mut text = String::from_iter(lost.iter().map(|what| format!("Lost: {what}\n")));
+        let is_complete = lost.is_empty() && self.is_end_confirmed;
         text += match (self.log, machine.auth.is_enabled()) {
-            _ if lost.is_empty() => "Nothing is lost.\n",
-            (false, _) => "All leases and users are intact.\n",
+            _ if is_complete => {
+                "Nothing is lost up to this revision, at which both the log and the tables end.\n"
+            }
+            (false, _) if self.is_end_confirmed => "All leases and users are intact.\n",
+            (false, _) => {
+                "The member did not stop cleanly, so its files cannot prove that the log is complete. The writes of the \
+                 last seconds may be missing.\n"
+            }
             (true, true) => {
                 "Warning: authentication is on, but permissions and passwords may be older. Check them.\n"
             }
@@ -276,7 +289,7 @@ impl Losses {
             }
         };
 
-        let flags = if lost.is_empty() {
+        let flags = if is_complete {
             ""
         } else {
             " --bump-revision=1000000000 --mark-compacted"
@@ -293,6 +306,7 @@ impl Losses {
             "users": users,
             "auth_enabled": machine.auth.is_enabled(),
             "lost": lost,
+            "complete": is_complete,
         });
         (text, json)
     }

@@ -248,7 +248,7 @@ fn recover(server: &mut Server, expected: &[Vec<KeyValue>; 2]) -> (Outcome, usiz
     let report = salvage(server);
     let [found, older] = read_all(server);
     let found = found.expect("the current keys");
-    if report.contains("Nothing is lost") {
+    if !report.contains("Lost: ") {
         assert!(
             [found, older.expect("the history")] == *expected,
             "{report}"

@@ -19,7 +19,7 @@ fn member(setup: &str) -> Fixture {
 }
 
 /// Changes each file with this extension.
-fn damage(member: &Fixture, extension: &str, change: impl Fn(&mut [u8])) {
+fn damage(member: &Fixture, extension: &str, change: impl Fn(&mut Vec<u8>)) {
     let mut files = files_below(&member.servers[0].data_dir());
     files.retain(|path| path.extension() == Some(extension.as_ref()));
     assert!(!files.is_empty());
@@ -130,6 +130,37 @@ fn write_that_depends_on_a_lost_record_gets_no_other_result() {
     assert_eq!(member.sh("kv get colour --min-mod-rev=5").1, "");
 }
 
+#[test]
+#[ignore = "full set: slow"]
+fn shortened_log_is_never_reported_as_complete() {
+    let cases = [
+        // Columns: the writes, whether the file keeps its length, and a part of the report.
+        ("kv put a erased && kv defrag", true, "Lost: any changes"),
+        ("kv defrag && kv put a erased", false, "Lost: any changes"),
+        (
+            "kv defrag && kv put a kept && kv put a erased",
+            true,
+            "last seconds may be missing",
+        ),
+    ];
+
+    for (writes, keeps_length, part) in cases {
+        let mut member = Fixture::with_flags(1, &["--backend-batch-interval=1h"]);
+        member.check(&[(writes, 0, "OK")]);
+        member.servers[0].kill();
+        damage(&member, "wal", |bytes| {
+            let sector = last_position(bytes, "erased") / 512 * 512;
+            if keeps_length {
+                bytes[sector..].fill(0);
+            } else {
+                bytes.truncate(sector);
+            }
+        });
+
+        assert_report(&mut member, &[part, "--bump-revision"]);
+    }
+}
+
 /// Flips a bit that prevents a start, while a deletion and a put are only in the log.
 fn check_flip_costs_nothing(place: impl Fn(&[u8]) -> usize) {
     let mut member = member("true");
@@ -139,8 +170,12 @@ fn check_flip_costs_nothing(place: impl Fn(&[u8]) -> usize) {
     member.check(&[("kv del leased && kv put shape round", 0, "OK")]);
     member.servers[0].kill();
     member.check(&[(&format!("rm -r {snap} && mv flushed {snap}"), 0, "")]);
-    damage(&member, "segment", |bytes| bytes[place(bytes)] ^= 0x80);
-    assert_report(&mut member, &["Nothing is lost"]);
+    damage(&member, "segment", |bytes| {
+        let at = place(bytes);
+        bytes[at] ^= 0x80;
+    });
+    let report = salvage(&mut member.servers[0]);
+    assert!(!report.contains("Lost: "), "{report}");
     assert_eq!(
         member.sh("kv get '' --prefix").1,
         "colour\nnewer\nshape\nround\n"

@@ -8,11 +8,11 @@ use kv_base::tables::Result;
 
 use super::record::{Record, SECTOR, Sector, classify};
 use super::segment::parse_name;
-use super::{Entry, recover};
+use super::{Entry, Options, recover};
 use crate::bit_flip::correct_by_trial;
 use crate::disk::{Disk, RealDisk, read_remains};
 
-/// Returns the entries from the index `first` on, up to any damage. Also returns true if the log is known to end there.
+/// Returns the entries from the index `first` on, up to any damage. Also returns true if the log ends there, and is not truncated.
 /// Each segment is copied to the directory `scratch` for a moment.
 pub fn salvage(dir: &Path, first: u64, scratch: &Path) -> Result<(Vec<Entry>, bool)> {
     let mut entries = Vec::<Entry>::new();
@@ -20,7 +20,10 @@ pub fn salvage(dir: &Path, first: u64, scratch: &Path) -> Result<(Vec<Entry>, bo
     let paths = RealDisk.list(dir)?;
     for path in paths.iter().filter(|path| parse_name(path).is_some()) {
         let copy = scratch.join(path.file_name().unwrap_or_default());
-        let written = fs::write(&copy, corrected(read_remains(path)?));
+        let segment = read_remains(path)?;
+        // A segment is allocated in full when it is created.
+        let is_truncated = (segment.len() as u64) < Options::default().segment_bytes;
+        let written = fs::write(&copy, corrected(segment));
         written.map_err(|error| Fault::io("write", &copy, error))?;
 
         let state = recover::read_records(&RealDisk, &copy, &mut |record| match record {
@@ -40,7 +43,8 @@ pub fn salvage(dir: &Path, first: u64, scratch: &Path) -> Result<(Vec<Entry>, bo
         }
 
         let last = (first + entries.len() as u64).checked_sub(1);
-        is_whole = state.is_ok_and(|state| state.last.map(|last| last.index) == last);
+        is_whole =
+            !is_truncated && state.is_ok_and(|state| state.last.map(|last| last.index) == last);
     }
     Ok((entries, is_whole))
 }
