@@ -13,6 +13,22 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 static SIGINT_EXITS: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(true.into()));
 static SIGTERM_EXITS: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(true.into()));
 
+/// Set by the signal handler itself, because a task may receive the signal much later.
+static HAS_ARRIVED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
+
+/// Returns true if one of the two signals has arrived since the first [`Signals`] was created.
+pub fn has_arrived() -> bool {
+    HAS_ARRIVED.load(Ordering::SeqCst)
+}
+
+/// Lets both signals end the process at once. Call it before `exec`, which forgets a signal that was handled.
+pub fn exit_on_arrival() {
+    for signal in [SIGINT, SIGTERM] {
+        flag::register_conditional_shutdown(signal, 128 + signal, Arc::new(true.into()))
+            .expect("the signal can be caught");
+    }
+}
+
 /// Lets both signals end process 1 of a container. The kernel drops the signals for which that process has no handler.
 pub fn restore_default_actions() {
     if std::process::id() == 1 {
@@ -79,6 +95,10 @@ impl Signals {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
         };
+        for signal in [SIGINT, SIGTERM] {
+            flag::register(signal, Arc::clone(&HAS_ARRIVED))?;
+        }
+
         SIGINT_EXITS.store(false, Ordering::Relaxed);
         SIGTERM_EXITS.store(false, Ordering::Relaxed);
         Ok(signals)

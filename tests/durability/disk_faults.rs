@@ -363,6 +363,33 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
 
 #[test]
 #[ignore = "full set: needs user namespaces"]
+fn member_exits_after_sigterm_although_its_last_flush_fails() {
+    let dir = TempDir::new("full-stop");
+    let (_disk, filler, mut server) = on_small_disk(dir.path(), 128);
+    server.add_flag("--backend-batch-interval=1h".into());
+    server.restart();
+    assert_eq!(fill(&server, 0, 10, 10_000).0, 10);
+
+    // The member gets no time to notice the full disk, and has no reserve to free.
+    server.signal("-STOP");
+    let reserves = files_below(&filler.with_file_name("data"));
+    for reserve in reserves.iter().filter(|path| path.ends_with(".reserve")) {
+        fs::write(reserve, "").expect("a reserve");
+    }
+    fill_disk(&filler);
+    server.signal("-TERM");
+    server.signal("-CONT");
+    server.wait_exit(Duration::from_secs(60));
+    let log = server.log();
+    assert!(log.to_lowercase().contains("no space left"), "{log}");
+
+    fs::remove_file(&filler).expect("space again");
+    server.restart();
+    assert_eq!(count(&server), 10);
+}
+
+#[test]
+#[ignore = "full set: needs user namespaces"]
 fn joiner_with_a_nearly_full_disk_is_neither_ready_nor_listed_as_a_voter() {
     let dir = TempDir::new("full-joiner");
     let mut founder = Server::prepare_member(dir.path(), 0, &[]);

@@ -13,6 +13,7 @@ use kv_raft::Node;
 use kv_raft::admission::PeerPort;
 use kv_raft::repair::{REMEDY, Repair};
 use kv_runtime::clock::{Clock, RealClock};
+use kv_runtime::signals;
 use kv_storage::FreeSpace;
 use kv_storage::disk::RealDisk;
 use tracing::{error, info, warn};
@@ -71,7 +72,7 @@ pub(crate) async fn rejoin(node: &Node, port: &dyn PeerPort) {
 /// Restarts the process if the disk is full, or if the data is damaged or outdated. Bad data is
 /// first noted in the data directory. Returns if a restart cannot help.
 pub(crate) fn restart_after(fault: &Fault) {
-    if fault.is_full() && MEMBER.get().is_some() {
+    if fault.is_full() && MEMBER.get().is_some() && !signals::has_arrived() {
         // Restart after a full disk. No data is lost, but the log and the tables cannot continue after a failed
         // write.
         warn!(error = %fault, "restarting this member because its disk is full; it then waits for free space");
@@ -128,12 +129,17 @@ pub(crate) async fn wait_for_space(config: &Config) {
     info!("the disk has free space again; starting this member");
 }
 
-/// Replaces this process by a new one with the same command line. Returns only if that fails.
+/// Replaces this process by a new one with the same command line. Returns only if that fails, or after a signal to stop.
 pub(crate) fn restart() {
     replace_process(false);
 }
 
 fn replace_process(waits_for_space: bool) {
+    signals::exit_on_arrival();
+    if signals::has_arrived() {
+        return warn!("not restarting, because this member has received a signal to stop");
+    }
+
     let mut words = std::env::args_os();
     let name = words.next().unwrap_or_default();
     let program = kv_runtime::os::own_program().unwrap_or_else(|_| name.clone().into());
