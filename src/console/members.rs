@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmRequest, CompactionRequest, Member, MoveLeaderRequest};
+use kv_api::fence::Fence;
 use kv_api::kvpb::RevisionAtRequest;
 use kv_client::{Client, Config};
 use kv_doctor::{Cluster, MemberProbe};
@@ -81,7 +82,7 @@ pub(crate) async fn list(call: &Call) -> Result<Value> {
     let alarms = cluster.alarms.iter().map(|alarm| {
         let id = alarm.member_id;
         let kind = alarm.alarm().as_str_name();
-        json!({ "member": values::id(id), "name": cluster.name(id), "type": kind })
+        json!({ "member": values::id(id), "name": cluster.name(id), "type": kind, "fence": Fence::of(alarm).is_some() })
     });
 
     let mut report = report(&cluster);
@@ -189,9 +190,12 @@ pub(crate) async fn compact(call: &Call) -> Result<Value> {
     Ok(json!({ "oldest_revision": history.map_or(revision, |history| history.oldest_revision) }))
 }
 
+/// Clears all alarms but the fence of a migration. Without that, both clusters would accept writes.
 pub(crate) async fn disarm(call: &Call) -> Result<Value> {
     let maintenance = call.client.maintenance();
-    let alarms = maintenance.alarm(AlarmRequest::default()).await?.alarms;
+    let mut alarms = maintenance.alarm(AlarmRequest::default()).await?.alarms;
+    alarms.retain(|alarm| Fence::of(alarm).is_none());
+
     for alarm in &alarms {
         let request = AlarmRequest {
             action: AlarmAction::Deactivate.into(),

@@ -7,12 +7,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
+use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::kv_client::KvClient;
-use kv_api::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
+use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
+use kv_api::etcdserverpb::{AlarmRequest, PutRequest, RequestOp, TxnRequest, request_op};
+use kv_api::fence::{Fence, Stage};
 use kv_net::{Dialer, Page, Url};
 use serde_json::{Value, json};
 
-use crate::harness::{Server, TempDir, ask_until, binary};
+use crate::harness::shell::Fixture;
+use crate::harness::{Server, TempDir, ask_until, binary, block_on};
 
 const WRITES: [&str; 6] = [
     "put",
@@ -655,4 +659,37 @@ fn the_leader_can_be_moved_and_a_dead_member_is_reported() {
         || local.1.call("tree", json!({})),
         |tree| tree["total"] == 0,
     );
+}
+
+#[test]
+fn only_etcdctl_disarms_the_fence_of_a_migration() {
+    let member = Fixture::new(1);
+    let server = &member.servers[0];
+    let console = Local::start(server, &["--write"]);
+    let raise = |request| {
+        let raised = async {
+            MaintenanceClient::new(server.channel())
+                .alarm(request)
+                .await
+        };
+        block_on(raised).unwrap();
+    };
+    let fence = Fence::new(Stage::Retired, 1).request(AlarmAction::Activate);
+    let other = AlarmRequest {
+        member_id: 9,
+        ..fence
+    };
+
+    raise(fence);
+    raise(other);
+    assert_eq!(console.1.ok("disarm", json!({}))["cleared"], 1);
+
+    raise(other);
+    member.check(&[
+        ("kv alarm disarm", 1, "memberID:9 "),
+        ("kv alarm disarm", 1, "kv adopt follow --cut-over"),
+        ("kv put a 1", 1, "corrupt cluster"),
+        ("etcdctl alarm disarm", 0, "alarm:CORRUPT"),
+        ("kv put a 1", 0, "OK"),
+    ]);
 }

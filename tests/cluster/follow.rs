@@ -689,7 +689,7 @@ async fn follower_ends_when_another_process_has_cut_over() {
     follow.signal("-CONT");
     follow.ends(1, "another process has cut over");
     assert!(new.rejects_writes().await, "a second copy has taken over");
-    old.ctl("alarm disarm");
+    alarm(id ^ 1, AlarmAction::Deactivate).await;
 
     let mut follow = old.follow(&new, &["--to-etcd"]);
     follow.prints("Equal at revision");

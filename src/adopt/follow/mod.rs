@@ -253,7 +253,7 @@ impl Migration {
             } else if !is_ours || !fences.is_empty() || follower.is_behind().await? {
                 return Err(Stop::fatal(format!(
                     "{source} was replaced in an earlier cut-over, and its data may be outdated. If no other cluster \
-                     accepts its clients, put it back into service:  kv ctl alarm disarm --endpoints={source}"
+                     accepts its clients, put it back into service:  etcdctl alarm disarm --endpoints={source}"
                 )));
             }
             say(

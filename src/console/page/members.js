@@ -194,7 +194,7 @@ export function Members({ cluster }) {
           ${data.members.map((member) => html`<${Member} key=${member.id} member=${member} manage=${manage} tls=${tls} />`)}
         <//>
         ${data.links && html`<${Links} links=${data.links} />`}
-        ${data.findings.length > 0 && html`<div class="section-head"><h2>Findings</h2>${data.alarms.length > 0 && disarm}</div>`}
+        ${data.findings.length > 0 && html`<div class="section-head"><h2>Findings</h2>${data.alarms.some(({ fence }) => !fence) && disarm}</div>`}
         <${Findings} findings=${data.findings} />
         <h2>Last hour</h2>
         <${Charts} />

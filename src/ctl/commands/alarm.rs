@@ -3,14 +3,19 @@
 use clap::{Args, Subcommand};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
+use kv_api::fence::Fence;
 use kv_cmdline::Column::{Name, State};
-use kv_cmdline::{Failure, Format, Table};
+use kv_cmdline::{Failure, Format, Table, Voice};
 use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use prost::Message;
 use serde_json::Value;
 
 use crate::reply::Reply;
+
+const KEPT_FENCE: &str = "the CORRUPT alarm of a live migration stays, because both clusters could accept writes without it. \
+    To let this cluster take over, run `kv adopt follow --cut-over` with it as --to; `kv doctor` shows the stage. If the other \
+    cluster is gone for good, run `etcdctl alarm disarm`, which can be a link to kv";
 
 /// Show and clear the alarms that block writes
 #[derive(Debug, Args)]
@@ -23,7 +28,8 @@ pub(crate) struct Alarm {
 enum Command {
     /// Clear all alarms, so that writes work again
     ///
-    /// Remove the cause first, or the alarm returns. For NOSPACE, delete keys, compact and defragment.
+    /// Remove the cause first, or the alarm returns. For NOSPACE, delete keys, compact and defragment. Only
+    /// etcdctl also clears the alarm of a live migration.
     #[command(override_usage = "disarm")]
     Disarm,
     /// List the raised alarms: NOSPACE for a full quota, CORRUPT for damaged data
@@ -54,20 +60,30 @@ impl Alarm {
             };
         }
 
+        let is_kept =
+            |alarm: &AlarmMember| context.voice == Voice::Own && Fence::of(alarm).is_some();
+        let (kept, alarms): (Vec<_>, Vec<_>) = raised.alarms.into_iter().partition(is_kept);
         let mut disarmed = AlarmResponse::default();
-        for alarm in raised.alarms {
+        for alarm in alarms {
             let disarm = request(AlarmAction::Deactivate, alarm);
             let response = maintenance.alarm(disarm).await?;
             disarmed.alarms.extend(response.alarms);
         }
+
         if is_for_terminal {
             // Add the word "disarmed". etcdctl prints only the alarm, which reads as if it were still active.
             for alarm in &disarmed.alarms {
                 context.line(format_args!("disarmed {}", describe(alarm)))?;
             }
-            return Ok(());
+        } else {
+            context.print(&Reply(&disarmed))?;
         }
-        context.print(&Reply(&disarmed))
+
+        if kept.is_empty() {
+            Ok(())
+        } else {
+            Err(KEPT_FENCE.into())
+        }
     }
 }
 
