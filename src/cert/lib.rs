@@ -3,9 +3,6 @@
 //! The commands work on files only. Running members and clients reload these files, so each is replaced atomically.
 
 use std::ffi::OsString;
-use std::fs::{File, OpenOptions};
-use std::io::Write;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::{fs, io};
@@ -13,7 +10,7 @@ use std::{fs, io};
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum, ValueHint, value_parser};
 use kv_base::{Reason, reason};
 use kv_cmdline::{Failure, Voice, help};
-use kv_net::tls::{ClusterKey, is_from_client_ca, is_key_of};
+use kv_net::tls::{ClusterKey, is_from_client_ca, is_key_of, replace_file};
 
 /// File modes.
 const SECRET: u32 = 0o600;
@@ -173,30 +170,9 @@ impl Client {
 }
 
 fn write(path: &Path, mode: u32, text: &str) -> Result<(), Reason> {
-    replace(path, mode, text).map_err(|error| unwritable(path, &error))
+    replace_file(path, mode, text).map_err(|error| unwritable(path, &error))
 }
 
 fn unwritable(path: &Path, error: &io::Error) -> Reason {
     Reason::os(error).context(format!("cannot write {}", path.display()))
-}
-
-/// Creates a file with `mode`, or replaces it atomically. A replaced file keeps its owner and mode, so that a service
-/// can still read it after root has changed it.
-fn replace(path: &Path, mode: u32, text: &str) -> io::Result<()> {
-    // Replace the target of a symbolic link, not the link.
-    let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
-    let temporary = path.with_added_extension(format!("{:x}.tmp", fastrand::u32(..)));
-    let mut options = OpenOptions::new();
-    let options = options.write(true).create_new(true).mode(mode);
-    let mut file = options.open(&temporary)?;
-
-    if let Ok(old) = fs::metadata(&path) {
-        fchown(&file, Some(old.uid()), Some(old.gid()))?;
-        file.set_permissions(old.permissions())?;
-    }
-
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&temporary, &path)?;
-    File::open(path.parent().unwrap_or(&path))?.sync_all()
 }

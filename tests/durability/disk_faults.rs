@@ -618,3 +618,23 @@ fn member_starts_and_restarts_on_a_file_system_that_refuses_chmod() {
         server.stop();
     }
 }
+
+#[test]
+#[ignore = "full set: needs user namespaces"]
+fn start_that_cannot_write_its_certificate_can_be_repeated() {
+    let dir = TempDir::new("full-certificate");
+    let (_disk, filler, mut server) = on_small_disk(dir.path(), 128);
+    let url = server.client_url().replace("http", "https");
+    server.add_flag("--auto-tls".into());
+    server.add_flag(format!("--listen-client-urls={url}"));
+
+    // One page stays free, which is enough for the key.
+    let page = filler.with_file_name("page");
+    fs::write(&page, "x").expect("free space");
+    fill_disk(&filler);
+    fs::remove_file(page).expect("a file");
+    assert_refused(&mut server, &["cert.pem", "no space left"]);
+
+    fs::remove_file(&filler).expect("space again");
+    server.restart();
+}

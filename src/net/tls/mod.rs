@@ -11,6 +11,7 @@ mod connect;
 mod errors;
 mod files;
 mod reloading;
+mod replace;
 mod self_signed;
 mod settings;
 mod summary;
@@ -29,6 +30,7 @@ pub use self::cluster_key::{
 pub(crate) use self::connect::Connector;
 pub(crate) use self::errors::reworded;
 pub use self::errors::{Cause, MESSAGE_PARTS, Mismatch, Objection, mismatch, refusal, rejection};
+pub use self::replace::replace_file;
 pub use self::self_signed::make as make_certificate;
 pub use self::settings::{Policy, Settings};
 pub use self::summary::Summary;

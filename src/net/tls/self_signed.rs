@@ -2,13 +2,11 @@
 //!
 //! They are generated once and stored in the data directory, at the same paths as in etcd. Delete them to get new ones.
 
-use std::fs::{DirBuilder, OpenOptions};
-use std::io::Write;
+use std::fs::{self, DirBuilder};
 use std::net::IpAddr;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
-use std::{fs, io};
 
 use aws_lc_rs::encoding::{AsDer, EcPrivateKeyRfc5915Der};
 use aws_lc_rs::error::Unspecified;
@@ -21,6 +19,8 @@ use rcgen::{
     KeyPair, KeyUsagePurpose, SanType, SerialNumber,
 };
 use tracing::{info, warn};
+
+use super::replace_file;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -42,20 +42,17 @@ pub fn make(dir: &Path, hosts: &[String], years: u64) -> Result<(String, String)
     let made = private.recursive(true).mode(0o700).create(dir);
     made.map_err(|error| Reason::open(dir.display(), &error))?;
 
-    write(&key, 0o600, &key_text).map_err(|error| Reason::open(&key, &error))?;
+    // One of the two files may exist. After a crash, an old certificate must not be left beside the new key.
+    for old in [&cert, &key] {
+        fs::remove_file(old).ok();
+    }
+
+    replace_file(Path::new(&key), 0o600, &key_text).map_err(|error| Reason::open(&key, &error))?;
     info!(path = key, "created key file");
-    write(&cert, 0o644, &cert_text).map_err(|error| Reason::open(&cert, &error))?;
+    replace_file(Path::new(&cert), 0o644, &cert_text)
+        .map_err(|error| Reason::open(&cert, &error))?;
     info!(path = cert, "created cert file");
     Ok((cert, key))
-}
-
-fn write(path: &str, mode: u32, text: &str) -> io::Result<()> {
-    // Remove any file that an interrupted start has left. Overwriting it would keep its old permissions.
-    let _ = fs::remove_file(path);
-    let mut file = OpenOptions::new();
-    let mut file = file.write(true).create_new(true).mode(mode).open(path)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()
 }
 
 /// Returns a self-signed certificate and its key, in PEM.
