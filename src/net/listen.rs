@@ -14,11 +14,11 @@ use std::{fs, io};
 use kv_base::os_text;
 use kv_overload::Remote;
 use kv_overload::connections::{Seldom, Slot, Source, connection_limit};
-use kv_runtime::os;
 use kv_runtime::task::{Boxed, Tracker, boxed};
+use kv_runtime::{os, process_memory};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use socket2::{Domain, Protocol, SockAddr, Socket, Type};
+use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
@@ -33,6 +33,12 @@ const BACKLOG: i32 = 4096;
 /// 4 MiB. They count against a container's memory, but are not charged.
 /// Bytes in flight are not limited, so a distant client keeps its throughput.
 const KERNEL_UNSENT_BYTES: u32 = 128 << 10;
+
+/// The receive buffer of a client's connection under a small memory limit. Linux doubles this value. By default, a buffer
+/// grows to several MiB, which cgroup v2 counts against the container.
+const SMALL_RECEIVE_BUFFER_BYTES: usize = 64 << 10;
+/// A memory limit is small up to this size. Larger members keep the default, because a small buffer slows distant clients.
+const SMALL_MEMORY_BYTES: usize = 512 << 20;
 
 /// A socket that is bound, but does not accept connections yet.
 pub struct Bound {
@@ -270,6 +276,7 @@ async fn accept(
     start: impl Fn(Accepted, Arc<Remote>),
 ) -> io::Result<()> {
     let limit = connection_limit();
+    let has_small_buffers = !is_essential && process_memory::limit() <= SMALL_MEMORY_BYTES;
     let acceptor = Acceptor::new(listener)?;
 
     loop {
@@ -286,6 +293,12 @@ async fn accept(
             }
             Err(error) => return Err(error),
         };
+
+        if has_small_buffers && let Accepted::Tcp(socket) = &stream {
+            SockRef::from(socket)
+                .set_recv_buffer_size(SMALL_RECEIVE_BUFFER_BYTES)
+                .ok();
+        }
 
         let ip = address.map(|address| address.ip());
         if let Some(slot) = Slot::open(Source { ip, is_essential }, limit) {

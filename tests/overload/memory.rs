@@ -526,3 +526,24 @@ async fn proxy_with_a_namespace_drops_a_response_that_exceeds_its_memory() {
     };
     eventually("a page fits", async || kv.range(page.clone()).await.is_ok()).await;
 }
+
+/// cgroup v2 counts these buffers against the container.
+#[tokio::test]
+#[ignore = "full set: needs ss"]
+async fn receive_buffers_are_bounded_only_under_a_small_limit() {
+    for (limit, is_bounded) in [("96MiB", true), ("2GiB", false)] {
+        let dir = TempDir::new("memory-sockets");
+        let server = Server::start(
+            dir.path(),
+            &[&format!("--memory-limit={limit}"), LONG_REQUESTS],
+        );
+        let mut kv = KvClient::new(server.channel());
+        for _ in 0..10 {
+            kv.put(put("large", 1_000_000)).await.expect("a put");
+        }
+
+        let list = format!("ss -tmn sport = :{}", server.client_port());
+        let sockets = shell::text(&shell::run(&list, false));
+        assert_eq!(sockets.contains(",rb131072,"), is_bounded, "{sockets}");
+    }
+}
