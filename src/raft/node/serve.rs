@@ -400,7 +400,6 @@ impl<L: LeaseService> Connection<L> {
             }
             Ask::SavedTerm(_) => Answer::SavedTerm(node.log().saved_term()),
             Ask::Ping(_) => Answer::Pong(node.pong(self.from)),
-            Ask::Echo(bytes) => Answer::Echo(bytes),
             Ask::Removed(_) => {
                 node.0.removed.cancel();
                 Answer::Pong(node.pong(self.from))

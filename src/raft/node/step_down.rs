@@ -63,10 +63,6 @@ impl StepDown {
             self.since = None;
         }
 
-        if view.leads {
-            voters.test_remaining_links();
-        }
-
         let period = |since| now.saturating_sub(since).div_duration_f64(PAUSE * election) as u64;
         let pauses = match self.since {
             Some(since) => period(since).is_multiple_of(2),
@@ -141,25 +137,6 @@ impl Voters<'_> {
             |id: u64| id != own && self.responds(id, 1) && self.most(|to| reaches(id, to));
 
         !self.most(|id| self.works(id)) && self.ids.iter().any(|id| could_lead(*id))
-    }
-
-    /// If the large writes of one follower do not arrive, the log gets no large entry, and the other links seem to work.
-    /// A test shows whether the fault is at that follower, or at this leader.
-    fn test_remaining_links(&self) {
-        let peers = self.node.peers();
-        if !self
-            .ids
-            .iter()
-            .any(|id| peers.reports(*id, |pong| pong.unanswered))
-        {
-            return;
-        }
-
-        for id in &self.ids {
-            if peers.is_active(*id) && self.works(*id) {
-                self.node.links().test_large_packets(*id);
-            }
-        }
     }
 
     fn log_broken_links(&self) {

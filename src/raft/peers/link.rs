@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use super::connection::{Connection, Step};
 use super::followed::Followed;
 use super::traffic::Appends;
-use super::wire::{Connect, Frames, Lane, MAX_PACKET_BYTES, RECEIPT, Wire, send, write_frame};
+use super::wire::{Connect, Frames, Lane, RECEIPT, Wire, send, write_frame};
 use crate::identity::Identity;
 
 /// A connection for entries counts as silent after this many election timeouts, and one for small requests after one. A
@@ -104,8 +104,6 @@ struct Health {
     hangs_until: Option<Instant>,
     /// When [`Links::keep_open`] last sent a probe.
     probed: Option<Instant>,
-    /// When [`Links::test_large_packets`] last began.
-    tested: Option<Instant>,
 }
 
 /// One connection to one member. Cloning shares it.
@@ -218,31 +216,6 @@ impl Links {
                 link.queue.send(PROBE).ok();
             }
         }
-    }
-
-    /// Sends a large message there and back, and marks the link for entries as broken if only a small one gets through. The
-    /// test has its own connection, so that it cannot block any work.
-    pub(crate) fn test_large_packets(&self, id: u64) {
-        let timeout = self.timeout.max(DEFAULT_ELECTION);
-        let valid_for = 2 * APPEND_SILENCE * timeout;
-        let health = self.to(id, Lane::Append).health;
-        if health
-            .lock()
-            .tested
-            .is_some_and(|at| at.elapsed() < valid_for)
-        {
-            return;
-        }
-        health.lock().tested = Some(Instant::now());
-
-        let link = self.separate(id, Lane::Control);
-        self.tasks
-            .spawn_consensus("test large packets", async move {
-                let echo = |bytes| link.ask_within(Ask::Echo(vec![0; bytes]), timeout);
-                if echo(0).await.is_ok() && echo(MAX_PACKET_BYTES).await.is_err() {
-                    health.lock().hangs_until = Some(Instant::now() + valid_for);
-                }
-            });
     }
 
     /// Returns the reason if one of the shared links to a member is broken.

@@ -376,14 +376,3 @@ async fn cut_off_leader_passes_its_log_to_the_only_possible_successor() {
     })
     .await;
 }
-
-#[tokio::test(start_paused = true)]
-async fn leader_that_receives_no_large_writes_is_replaced_if_one_follower_writes() {
-    with_members(3, async |router, leader, followers| {
-        lose_large_packets(router, leader);
-
-        let took = outage(&followers[0], 3000).await;
-        assert!(took < 10 * SECOND, "{took:?}");
-    })
-    .await;
-}
