@@ -1,41 +1,9 @@
 //! openraft's settings, derived from etcd's flags. For each setting named here, openraft's default is unsuitable.
 
-use std::time::Duration;
-
 use kv_base::{Fault, reason};
 use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 
-/// The heartbeat interval and the election timeout.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
-    pub heartbeat: Duration,
-    pub election: Duration,
-    /// Enables pre-vote: a candidate first checks that it could win, so that it does not disrupt the cluster.
-    pub pre_vote: bool,
-}
-
-impl Default for Timing {
-    fn default() -> Timing {
-        Timing {
-            heartbeat: Duration::from_millis(100),
-            election: Duration::from_millis(1000),
-            pre_vote: true,
-        }
-    }
-}
-
-impl Timing {
-    /// Returns the election timeout and the heartbeat interval in milliseconds.
-    pub(crate) fn millis(&self) -> (u64, u64) {
-        let millis = |duration: Duration| duration.as_millis() as u64;
-        (millis(self.election), millis(self.heartbeat))
-    }
-
-    /// How long a request may take: etcd's `ReqTimeout`.
-    pub fn request(&self) -> Duration {
-        Duration::from_secs(5) + 2 * self.election
-    }
-}
+use crate::timing::Timing;
 
 /// Returns openraft's settings.
 pub(crate) fn config(timing: &Timing) -> Result<Config, Fault> {
@@ -45,7 +13,7 @@ pub(crate) fn config(timing: &Timing) -> Result<Config, Fault> {
         heartbeat_interval: heartbeat,
         // In openraft, a follower campaigns once the leader was silent for a time between `election_timeout_max +
         // election_timeout_min` and twice `election_timeout_max`. In etcd, the range is one to two election timeouts.
-        election_timeout_min: (election / 2).max(2 * heartbeat),
+        election_timeout_min: timing.shortest_timer().as_millis() as u64,
         election_timeout_max: election,
         enable_pre_vote: Some(timing.pre_vote),
         // A restarted leader must win a new election. If it continued in its old term, its reads could miss
@@ -72,11 +40,15 @@ pub(crate) fn config(timing: &Timing) -> Result<Config, Fault> {
              timeout of at least five times the heartbeat interval"
         ))
     };
-    config.validate().map_err(refuse)
+    let config = config.validate().map_err(refuse)?;
+    timing.assert_order();
+    Ok(config)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -126,10 +98,5 @@ mod tests {
                 assert_eq!(config.election_timeout_max, election);
             }
         }
-    }
-
-    #[test]
-    fn a_request_may_take_five_seconds_plus_two_election_timeouts() {
-        assert_eq!(Timing::default().request(), Duration::from_secs(7));
     }
 }

@@ -12,6 +12,7 @@
 //! | [`tail`] | follows the applied changes, for watchers |
 //! | [`peers`] | connections to the other members, and what is known about them |
 //! | [`role`] | the leader, as this member knows it |
+//! | [`timing`] | all times that judge a link or change the leader |
 //! | [`admission`] | decides whether a member founds a cluster, joins it, waits, is replaced or stops; moves damaged data away |
 //! | [`start`] | opens, restores or imports the files of a member |
 //! | [`options`] [`initial`] [`config`] | the options of a member, and the settings of openraft that follow from them |
@@ -36,12 +37,12 @@ mod tail;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod timing;
 
 pub use admission::repair;
 pub use apply::applier::OverQuota;
 pub use apply::hashes::diverged_members;
 pub use apply::recent_changes::AppliedChange;
-pub use config::Timing;
 pub use fatal::Fatal;
 pub use identity::Identity;
 pub use initial::{InitialCluster, InitialFlags, InitialState};
@@ -57,3 +58,4 @@ pub use start::pair::check_pair;
 pub use start::restore::Restore;
 pub use start::stopped::{StoppedMember, apply_entry, depends_on_keys};
 pub use tail::{PastEvents, Tail};
+pub use timing::Timing;

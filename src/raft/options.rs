@@ -10,11 +10,11 @@ use kv_state::machine;
 use kv_storage::disk::{Disk, RealDisk};
 use kv_storage::wal;
 
-use super::config::Timing;
 use super::fatal::Fatal;
 use super::initial::InitialFlags;
 use super::log::Hook;
 use super::peers::wire::Connect;
+use super::timing::Timing;
 
 #[derive(Clone, Debug)]
 pub struct Options {

@@ -99,7 +99,9 @@ pub(crate) fn others(config: &Config) -> Vec<Url> {
 }
 
 pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
-    let dialer = dialer.clone().connecting_within(peer_dialer::CONNECT_LIMIT);
+    let dialer = dialer
+        .clone()
+        .connecting_within(kv_raft::Timing::TCP_CONNECT);
     let page = match dialer.get(&url.target(), "/members", LOCATE_TIMEOUT).await {
         Ok(page) => page,
         Err(error) => return failure(&url, &error),

@@ -6,14 +6,13 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, select_ok};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use kv_net::{Dialer, Page, Url};
-use kv_raft::{Connect, Identity, Lane, Wire};
+use kv_raft::{Connect, Identity, Lane, Timing, Wire};
 use parking_lot::Mutex;
 
 /// The path of the upgrade request.
@@ -33,9 +32,6 @@ pub(crate) const REMOVED: HeaderName = HeaderName::from_static("x-kv-removed");
 pub(crate) const INCARNATION: HeaderName = HeaderName::from_static("x-kv-incarnation");
 /// In the same response: the ID of the leader, or 0 if none is known to be alive.
 pub(crate) const LEADER: HeaderName = HeaderName::from_static("x-kv-leader");
-
-/// Timeout for connecting to another member. It allows for one lost SYN, which the kernel resends after one second.
-pub(super) const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
 /// A recipient ID that matches any member.
 pub(crate) const ANY_MEMBER: u64 = 0;
@@ -63,7 +59,7 @@ pub(crate) struct PeerDialer {
 impl PeerDialer {
     pub(crate) fn new(dialer: Dialer) -> PeerDialer {
         PeerDialer {
-            dialer: dialer.connecting_within(CONNECT_LIMIT),
+            dialer: dialer.connecting_within(Timing::TCP_CONNECT),
             known: Arc::default(),
         }
     }

@@ -5,17 +5,11 @@
 //! pings, so that the leader can [step down](super::step_down).
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use kv_api::kvpb::LogId;
 
 use super::Node;
 use super::stalls::Wait;
-
-/// Work is blocked if it makes no progress for this long, or for this many election timeouts if that is longer. A silent
-/// connection is replaced before that.
-const BLOCKED_AFTER: Duration = Duration::from_secs(5);
-const BLOCKED_AFTER_ELECTIONS: u32 = 5;
 
 /// The work that does not get through.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -59,7 +53,7 @@ impl Waits {
         let awaits_commit = is_led && view.leads && log.committed() < log.last_index();
         let commit = self.commit.check(awaits_commit, log.committed());
 
-        let limit = BLOCKED_AFTER.max(BLOCKED_AFTER_ELECTIONS * node.timing().election);
+        let limit = node.timing().blocked();
         if entries >= limit {
             Some(Blocked::Entries { leader })
         } else if requests >= limit / 2 {

@@ -14,7 +14,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use kv_api::error::{ApiError, Error, Unlisted};
 use kv_api::kvpb::{LogId, Ping, Pong};
@@ -29,19 +28,10 @@ use tracing::info;
 use super::Node;
 use crate::peers::link::{Answer, Ask};
 use crate::peers::wire::Lane;
+use crate::timing::Timing;
 
-/// How many times to check whether the leader's process has exited. An exiting process closes its sockets one by one,
-/// which takes less than 100 ms.
-const CHECKS: usize = 20;
-/// The pause between two checks of whether the leader's process has exited.
-const CHECK_PAUSE: Duration = Duration::from_millis(5);
-
-/// The timeout of one check of whether the leader is dead. A check is a round trip to the leader's address or to
-/// another voter.
-const CHECK_LIMIT: Duration = Duration::from_millis(100);
-
-/// Before a voter campaigns, it waits this long for each voter that comes before it in the order of [`Rank`].
-const DELAY_PER_RANK: Duration = Duration::from_millis(60);
+/// How many times to check whether the leader's process has exited. An exiting process closes its sockets one by one.
+const CHECKS: u32 = 20;
 
 /// A member that lags by at most this many entries may become the leader or a voter. The cluster waits for it to catch
 /// up, which takes only a moment.
@@ -142,12 +132,10 @@ impl Node {
         let now = self.clock().uptime();
         let election = self.timing().election;
 
-        // Voters reject candidates for one election timeout after the last heartbeat. Another voter may have
-        // received one more heartbeat, which can be a little late.
         let contact = *self.0.role.contact.lock();
         let contact = contact.filter(|(id, _)| *id == self.view().leader);
         let silence = contact.map(|(_, at)| now.saturating_sub(at));
-        if silence.is_some_and(|silence| silence < election + self.timing().heartbeat * 3 / 2) {
+        if silence.is_some_and(|silence| silence < self.timing().early_campaign()) {
             return;
         }
 
@@ -210,7 +198,7 @@ impl Node {
             return;
         };
 
-        tokio::time::sleep(DELAY_PER_RANK * before).await;
+        tokio::time::sleep(Timing::DELAY_PER_RANK * before).await;
         let vote = self.vote();
         let still_follows = vote.is_committed() && *vote.leader_id().node_id() == gone;
         if !still_follows || self.stalls().is_slow() {
@@ -234,11 +222,11 @@ impl Node {
     /// Returns true once the member's address refuses connections.
     async fn is_dead(&self, id: u64) -> bool {
         for _ in 0..CHECKS {
-            let opened = tokio::time::timeout(CHECK_LIMIT, self.links().open(id)).await;
+            let opened = tokio::time::timeout(Timing::DEATH_CHECK, self.links().open(id)).await;
             match opened {
                 Ok(Ok(_)) | Err(_) => return false,
                 Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => return true,
-                Ok(Err(_)) => tokio::time::sleep(CHECK_PAUSE).await,
+                Ok(Err(_)) => tokio::time::sleep(Timing::DEATH_CHECK / CHECKS).await,
             }
         }
         false
@@ -255,7 +243,13 @@ impl Node {
         for _ in 0..CHECKS {
             let asked = others.iter().map(|id| {
                 let link = self.links().to(*id, Lane::Control);
-                async move { (*id, link.ask_within(Ask::Ping(Ping {}), CHECK_LIMIT).await) }
+                async move {
+                    (
+                        *id,
+                        link.ask_within(Ask::Ping(Ping {}), Timing::DEATH_CHECK)
+                            .await,
+                    )
+                }
             });
             let answers = futures_util::future::join_all(asked).await;
             let pongs = answers.into_iter().filter_map(|(id, answer)| match answer {
@@ -274,7 +268,7 @@ impl Node {
                 return Some(before.count() as u32);
             }
 
-            tokio::time::sleep(CHECK_PAUSE).await;
+            tokio::time::sleep(Timing::DEATH_CHECK / CHECKS).await;
         }
         None
     }

@@ -59,7 +59,6 @@ use super::apply::install::Installer;
 #[cfg(test)]
 use super::apply::recent_changes::RecentChanges;
 use super::config;
-use super::config::Timing;
 use super::fatal::Fatal;
 use super::identity::Identity;
 use super::initial::Plan;
@@ -73,6 +72,7 @@ use super::propose::request::Requests;
 use super::propose::{Forwarded, MAX_FORWARDED, Pending, Proposer};
 use super::role::Role;
 use super::start::open::Opened;
+use super::timing::Timing;
 
 /// A running member. Cloning shares it.
 #[derive(Clone)]
@@ -253,7 +253,7 @@ impl Node {
             identity,
             introducer(opened.state.clone()),
             environment.connect.clone(),
-            timing.election,
+            timing,
             tasks.clone(),
         ));
 

@@ -20,14 +20,7 @@ use super::step_down::StepDown;
 use crate::apply::hashes;
 use crate::peers::link::{Answer, Ask, LinkError};
 use crate::peers::wire::Lane;
-
-/// The ping interval. It is shorter while there is no leader, because each interval then delays the election.
-const INTERVAL: Duration = Duration::from_millis(500);
-const LEADERLESS_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The pause after a failed ping, as between two of etcd's dials. A first member that has lost its disk waits only
-/// briefly for a ping before it founds a new cluster: see `admission/newcomer.rs`.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+use crate::timing::Timing;
 
 impl Node {
     /// Pings the other members until this member stops.
@@ -49,7 +42,7 @@ impl Node {
                     self.handle_ping_result(id, answer, took);
                     let is_heard = self.peers().reports(id, |pong| !pong.unanswered);
                     if !is_heard || self.peers().has_fault(id) {
-                        next = next.min(Instant::now() + RETRY_INTERVAL);
+                        next = next.min(Instant::now() + Timing::RETRY);
                     }
                 }
                 // Ping a member as soon as it connects or disconnects. Requests may be waiting for it to count as healthy.
@@ -69,7 +62,7 @@ impl Node {
                     let is_removed = self.cluster().is_removed(self.identity().member_id);
                     let is_paused = step_down.check(&self);
                     let is_steady = led && !is_removed && !is_paused;
-                    next = Instant::now() + if is_steady { INTERVAL } else { LEADERLESS_INTERVAL };
+                    next = Instant::now() + if is_steady { Timing::PING } else { Timing::LEADERLESS_PING };
                     if !led && !self.stalls().is_slow() {
                         self.campaign(&mut campaigned).await;
                     }

@@ -37,9 +37,6 @@ pub(crate) const QUEUED_READS: usize = 8192;
 /// The pause before a failed ReadIndex request is retried. A leader change ends the pause early.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// The shortest timeout of a ReadIndex round. This is etcd's retry interval for ReadIndex.
-const MIN_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// If the last quorum has not confirmed the leader within this time, the other voters are asked too. It is several
 /// round trips in a data centre.
 const ASK_ALL_AFTER: Duration = Duration::from_millis(2);
@@ -127,14 +124,10 @@ impl Node {
             async move { matches!(answer.await, Ok(Answer::SavedTerm(saved)) if saved == term) }
         };
         let quorum = self.0.last_quorum.gather(&voters, needed, confirms);
-        match tokio::time::timeout(self.round_timeout(), quorum).await {
+        match tokio::time::timeout(self.timing().round(), quorum).await {
             Ok(true) => Ok(LogId { term, index }),
             Ok(false) | Err(_) => Err("this leader has no quorum".into()),
         }
-    }
-
-    fn round_timeout(&self) -> Duration {
-        self.timing().election.max(MIN_TIMEOUT)
     }
 
     /// Returns the result of a round without any wait, if this member is the leader and the only voter.
@@ -166,7 +159,7 @@ impl Node {
         let view = self.view();
         if view.is_established
             && let Ok(Some(end)) =
-                tokio::time::timeout(self.round_timeout(), self.quorum_round()).await
+                tokio::time::timeout(self.timing().round(), self.quorum_round()).await
             && end.term == view.term
         {
             return Ok(end.index);
@@ -227,7 +220,7 @@ impl Node {
         let saved_term = self.log().saved_term();
         let ask = Ask::ReadIndex(ReadIndex { saved_term });
         let link = self.links().to(leader, Lane::Control);
-        match link.ask_within(ask, self.round_timeout()).await {
+        match link.ask_within(ask, self.timing().round()).await {
             Ok(Answer::ReadIndex(index)) => Ok(index),
             Ok(Answer::Refusal(refusal)) => Err(refusal.reason),
             Ok(_) => Err("unexpected response from the leader".into()),

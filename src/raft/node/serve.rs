@@ -4,7 +4,6 @@
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::stream::FuturesUnordered;
@@ -51,9 +50,6 @@ const MAX_PENDING_REQUESTS: usize = 1024;
 /// Requests for the sender's clients do not count towards that limit, because renewals would wait unread behind them.
 /// Beyond this number, they are rejected. A member sends half as many, and more only for cancelled calls.
 const MAX_CLIENT_REQUESTS: usize = 4096;
-
-/// While a long frame arrives, or reading is paused, the sender gets a receipt at least this often.
-const MAX_RECEIPT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Writes a join to the administrative log. It gets a description of the joiner, and the reason if that was rejected.
 pub type LogJoin = Box<dyn Fn(&str, Result<(), &str>) + Send + Sync>;
@@ -237,7 +233,7 @@ impl<L: LeaseService> Connection<L> {
         let mut out = BytesMut::new();
         let mut limit = MAX_PENDING_REQUESTS;
 
-        let receipt_interval = MAX_RECEIPT_INTERVAL.min(self.node.timing().election / 4);
+        let receipt_interval = self.node.timing().receipt();
         let mut receipt_due = Instant::now() + receipt_interval;
 
         loop {
@@ -474,8 +470,7 @@ impl<L: LeaseService> Connection<L> {
         answer: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         let _permit = self.clients.try_acquire().map_err(|_| ApiError::NoLeader)?;
-        // The sender waits for one election timeout.
-        let limit = self.node.timing().election * 3 / 4;
+        let limit = self.node.timing().answer();
         let answered = tokio::time::timeout(limit, answer).await;
         answered.unwrap_or_else(|_| Err(ApiError::NoLeader.into()))
     }

@@ -22,14 +22,7 @@ use tracing::{error, info, warn};
 use super::Node;
 use super::blocked::{self, Blocked};
 use super::election::MAX_LAG_ENTRIES;
-
-/// The interval between two checks. Waiting time is counted in checks, so that a pause of the whole process does not
-/// count as a stall.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Work is stalled if it makes no progress for this long, or for this many election timeouts if that is longer.
-const STALLED_AFTER: Duration = Duration::from_secs(5);
-const STALLED_AFTER_ELECTIONS: u32 = 3;
+use crate::timing::Timing;
 
 /// A process that uses this much CPU time between two checks is computing. Heartbeats alone take far less.
 const COMPUTING_TIME: Duration = Duration::from_millis(30);
@@ -75,7 +68,7 @@ pub(super) struct Wait {
 impl Wait {
     pub(super) fn check(&mut self, is_waiting: bool, position: u64) -> Duration {
         self.time = if is_waiting && position == self.position {
-            self.time + CHECK_INTERVAL
+            self.time + Timing::CHECK
         } else {
             Duration::ZERO
         };
@@ -158,15 +151,15 @@ impl Watchdog {
             (Stall::Flush, flush / FLUSH_FACTOR),
             (Stall::Apply, self.apply.time),
         ];
-        let limit = STALLED_AFTER.max(STALLED_AFTER_ELECTIONS * node.timing().election);
+        let limit = node.timing().stalled();
         let computed = self.computation.checks;
         let is_delayed = waits.iter().any(|wait| wait.1 >= limit / 2);
-        let computes_long = is_computing && CHECK_INTERVAL * computed >= limit / 2;
+        let computes_long = is_computing && Timing::CHECK * computed >= limit / 2;
         let ignores_leader = node.has_leader() && !node.follows_leader();
         let stuck = self.stuck.check(ignores_leader, 0);
 
         Progress {
-            is_stuck: stuck >= STALLED_AFTER_ELECTIONS * node.timing().election,
+            is_stuck: stuck >= node.timing().stuck(),
             stall: waits.iter().find(|wait| wait.1 >= limit).map(|wait| wait.0),
             blocked: self.links.check(node),
             is_slow: is_delayed || computes_long,
@@ -214,7 +207,7 @@ impl Stalls {
     /// Returns the time that delayed renewals get after a pause of the leader. It is longer after an expensive entry,
     /// because a slower follower forwards no renewal until it has applied that entry too.
     pub fn renewal_grace(&self) -> Duration {
-        self.election + CHECK_INTERVAL * self.progress.borrow().computed / 2
+        self.election + Timing::CHECK * self.progress.borrow().computed / 2
     }
 
     /// Returns once this member is stalled.
@@ -251,7 +244,7 @@ pub(super) fn watch(node: &Node) {
         while let Some(node) = weak.upgrade().map(Node) {
             node.stalls().report(watchdog.check(&node));
             drop(node);
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(Timing::CHECK).await;
         }
     };
     let tasks = node.tasks().supervisor.group(Group::Stalls);
@@ -277,12 +270,11 @@ pub(super) fn unfit_reason(node: &Node) -> Option<&'static str> {
 pub(super) async fn transfer_when_unfit(node: Node) {
     let mut transferred: Option<Uptime> = None;
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(Timing::CHECK).await;
 
-        // Pause between transfers, because the successor may have the same problem. A stall needs no pause:
-        // `is_prepared` rejects a stalled successor.
+        // A stall needs no pause between transfers: `is_prepared` rejects a stalled successor.
         let now = node.clock().uptime();
-        let is_recent = |last| now.saturating_sub(last) < 2 * node.timing().request();
+        let is_recent = |last| now.saturating_sub(last) < node.timing().between_transfers();
         let pauses = transferred.is_some_and(is_recent) && node.stall().is_none();
         if pauses || !node.leads() {
             continue;

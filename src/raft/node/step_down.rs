@@ -10,29 +10,13 @@
 //! campaign first.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use kv_base::Uptime;
 use kv_runtime::telemetry::raw;
 use tracing::warn;
 
 use super::Node;
-use crate::peers::link::DEFAULT_ELECTION;
-
-// All these times are in election timeouts, or in seconds if those are longer.
-
-/// If no majority has responded for this long, the leader pauses until one does. Its remaining followers then report that
-/// they have no leader.
-const CUT_OFF_AFTER: u32 = 3;
-
-/// A pause for a better leader ends after this time, and this one then sends for as long. Only that shows whether entries
-/// get through again, and the better leader may need them to get this member's vote.
-const PAUSE: u32 = 3;
-
-/// A member abstains for this long after it has stepped down, because the next leaders may fail in the same way.
-const ABSTAIN: u32 = 30;
-
-/// After this time without a leader, it campaigns after all. It may be the only member that can win.
-const MAX_LEADERLESS: u32 = 4;
 
 #[derive(Default)]
 pub(super) struct StepDown {
@@ -47,7 +31,7 @@ impl StepDown {
     pub(super) fn check(&mut self, node: &Node) -> bool {
         let view = node.view();
         let now = node.clock().uptime();
-        let election = node.timing().election.max(DEFAULT_ELECTION);
+        let timing = node.timing();
         let voters = Voters {
             node,
             ids: node.raft().voter_ids().collect(),
@@ -63,10 +47,12 @@ impl StepDown {
             self.since = None;
         }
 
-        let period = |since| now.saturating_sub(since).div_duration_f64(PAUSE * election) as u64;
+        let cycle = (timing.pause() + timing.resume()).as_millis();
         let pauses = match self.since {
-            Some(since) => period(since).is_multiple_of(2),
-            None => view.leads && !voters.most(|id| voters.responds(id, CUT_OFF_AFTER)),
+            Some(since) => {
+                now.saturating_sub(since).as_millis() % cycle < timing.pause().as_millis()
+            }
+            None => view.leads && !voters.most(|id| voters.has_answered(id, timing.cut_off())),
         };
         let paused_term = if pauses { view.term } else { 0 };
         let was_paused = node
@@ -78,11 +64,11 @@ impl StepDown {
             node.reset_backoff(voters.ids);
         }
 
-        let is_within = |at: Option<Uptime>, limit: u32| {
-            at.is_some_and(|at| now.saturating_sub(at) < limit * election)
+        let is_within = |at: Option<Uptime>, limit: Duration| {
+            at.is_some_and(|at| now.saturating_sub(at) < limit)
         };
-        let can_wait = view.is_live || is_within(view.lost, MAX_LEADERLESS);
-        let abstains = is_within(self.last, ABSTAIN) && can_wait;
+        let can_wait = view.is_live || is_within(view.lost, timing.max_leaderless());
+        let abstains = is_within(self.last, timing.abstain()) && can_wait;
         if node.0.role.abstains.swap(abstains, Ordering::Relaxed) != abstains {
             node.raft().runtime_config().elect(!abstains);
         }
@@ -101,22 +87,25 @@ impl Voters<'_> {
         self.ids.iter().filter(|id| holds(**id)).count() > self.ids.len() / 2
     }
 
-    /// Returns true if the voter has answered a ping within so many election timeouts.
-    fn responds(&self, id: u64, elections: u32) -> bool {
+    /// Returns true if the voter has answered a ping within `limit`.
+    fn has_answered(&self, id: u64, limit: Duration) -> bool {
         let node = self.node;
         // While heartbeats are answered, a ping that is only late proves nothing.
         if id == node.identity().member_id || (node.has_leader() && node.peers().is_active(id)) {
             return true;
         }
-        let limit = elections * node.timing().election.max(DEFAULT_ELECTION);
         node.peers()
             .has_answered_within(id, limit, node.clock().uptime())
+    }
+
+    fn responds(&self, id: u64) -> bool {
+        self.has_answered(id, self.node.timing().unresponsive())
     }
 
     /// Returns true if the links to the voter work in both directions.
     fn works(&self, id: u64) -> bool {
         let peers = self.node.peers();
-        self.responds(id, 1) && !peers.has_fault(id) && !peers.reports(id, |pong| pong.unanswered)
+        self.responds(id) && !peers.has_fault(id) && !peers.reports(id, |pong| pong.unanswered)
     }
 
     /// Returns true if this leader has no working majority, and another voter reaches a majority.
@@ -134,7 +123,7 @@ impl Voters<'_> {
             }
         };
         let could_lead =
-            |id: u64| id != own && self.responds(id, 1) && self.most(|to| reaches(id, to));
+            |id: u64| id != own && self.responds(id) && self.most(|to| reaches(id, to));
 
         !self.most(|id| self.works(id)) && self.ids.iter().any(|id| could_lead(*id))
     }

@@ -21,7 +21,6 @@ use tokio::sync::watch;
 use super::{Blocked, Node, Stall, Stalls};
 use crate::apply::applier::{Adapter, OverQuota};
 use crate::apply::{Applied, State};
-use crate::config::Timing;
 use crate::identity::Identity;
 use crate::log::entry::{Membership, Types, Vote};
 use crate::log::{Log, entry};
@@ -29,6 +28,7 @@ use crate::peers::Peers;
 use crate::peers::link::Links;
 use crate::role::Leadership;
 use crate::tail::Tail;
+use crate::timing::Timing;
 
 /// The Raft status of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

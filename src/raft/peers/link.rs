@@ -30,25 +30,7 @@ use super::followed::Followed;
 use super::traffic::Appends;
 use super::wire::{Connect, Frames, Lane, RECEIPT, Wire, send, write_frame};
 use crate::identity::Identity;
-
-/// A connection for entries counts as silent after this many election timeouts, and one for small requests after one. A
-/// replacement sends all unanswered entries again, so TCP first gets time for several retransmissions.
-const APPEND_SILENCE: u32 = 3;
-
-/// The same for a request with a connection of its own. A snapshot would have to start again.
-const SEPARATE_SILENCE: u32 = 6;
-
-/// A link is broken once it has failed for this many election timeouts. The restart of a sidecar proxy takes less.
-const BROKEN_AFTER: u32 = 2;
-
-/// The last two limits do not shrink with an election timeout below this one. Nor does the interval of pings.
-pub(crate) const DEFAULT_ELECTION: Duration = Duration::from_secs(1);
-
-/// The interval between the probes that keep a link open.
-const KEEP_OPEN_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The shortest interval between two attempts to replace a silent connection.
-const DIAL_INTERVAL: Duration = Duration::from_millis(100);
+use crate::timing::Timing;
 
 /// The shared links that pings do not use.
 const WORK_LANES: [Lane; 2] = [Lane::Append, Lane::Clients];
@@ -144,8 +126,7 @@ pub(crate) struct Links {
     own: Identity,
     sign: Introducer,
     connect: Arc<dyn Connect>,
-    /// The election timeout, which is also the timeout for connecting.
-    timeout: Duration,
+    timing: Timing,
     /// The link for each member and [`Lane`]. All callers share these links.
     links: Mutex<HashMap<(u64, Lane), Link>>,
     pub(crate) appends: Appends,
@@ -160,14 +141,14 @@ impl Links {
         own: Identity,
         sign: Introducer,
         connect: Arc<dyn Connect>,
-        timeout: Duration,
+        timing: Timing,
         tasks: Tasks,
     ) -> Links {
         Links {
             own,
             sign,
             connect,
-            timeout,
+            timing,
             links: Mutex::default(),
             appends: Appends::default(),
             paused_term: AtomicU64::new(0),
@@ -180,8 +161,8 @@ impl Links {
         let mut links = self.links.lock();
         let link = links.entry((id, lane));
         let silence = match lane {
-            Lane::Append => APPEND_SILENCE * self.timeout,
-            _ => self.timeout,
+            Lane::Append => self.timing.append_silence(),
+            _ => self.timing.silence(),
         };
         link.or_insert_with(|| self.create(id, lane, silence))
             .clone()
@@ -190,11 +171,7 @@ impl Links {
     /// Returns a dedicated link for a request that may take long. Dropping the link closes its connection, which cancels
     /// the request.
     pub(crate) fn separate(&self, id: u64, lane: Lane) -> Link {
-        self.create(
-            id,
-            lane,
-            SEPARATE_SILENCE * self.timeout.max(DEFAULT_ELECTION),
-        )
+        self.create(id, lane, self.timing.separate_silence())
     }
 
     /// Opens and probes the other links to a member that has answered a ping. `has_returned` is true if the ping before
@@ -210,7 +187,7 @@ impl Links {
 
             let is_due = health
                 .probed
-                .is_none_or(|at| at.elapsed() >= KEEP_OPEN_INTERVAL);
+                .is_none_or(|at| at.elapsed() >= Timing::KEEP_OPEN);
             if is_due || health.failing.is_some() {
                 health.probed = Some(Instant::now());
                 link.queue.send(PROBE).ok();
@@ -220,7 +197,7 @@ impl Links {
 
     /// Returns the reason if one of the shared links to a member is broken.
     pub(crate) fn fault(&self, id: u64) -> Option<String> {
-        let limit = BROKEN_AFTER * self.timeout.max(DEFAULT_ELECTION);
+        let limit = self.timing.broken();
         let links = self.links.lock();
 
         WORK_LANES
@@ -265,7 +242,7 @@ impl Links {
         let opening = self.connect.open(sender, id, Lane::Hello);
         let hello = Ask::Hello(Hello { non_founder: false });
         let asked = async { ask_once(opening.await?, hello).await };
-        match tokio::time::timeout(self.timeout, asked).await?? {
+        match tokio::time::timeout(self.timing.connect(), asked).await?? {
             Answer::Greeting(greeting) => Ok(greeting.member_id),
             _ => Err(io::ErrorKind::InvalidData.into()),
         }
@@ -282,7 +259,7 @@ impl Links {
             connect: self.connect.clone(),
             to,
             lane,
-            connect_timeout: self.timeout,
+            timing: self.timing,
             silence,
             requests,
             health: health.clone(),
@@ -302,7 +279,7 @@ struct LinkTask {
     connect: Arc<dyn Connect>,
     to: u64,
     lane: Lane,
-    connect_timeout: Duration,
+    timing: Timing,
     /// After this time, a connection counts as silent.
     silence: Duration,
     requests: mpsc::UnboundedReceiver<Request>,
@@ -335,7 +312,7 @@ impl LinkTask {
 
     async fn dial(&self) -> io::Result<Connection> {
         let opening = self.connect.open(self.own, self.to, self.lane);
-        let wire = tokio::time::timeout(self.connect_timeout, opening).await??;
+        let wire = tokio::time::timeout(self.timing.connect(), opening).await??;
         Ok(Connection::new(wire, self.to))
     }
 
@@ -382,7 +359,7 @@ impl LinkTask {
         while !self.requests.is_closed() {
             let dial = async {
                 tokio::time::sleep_until(next_attempt).await;
-                next_attempt = Instant::now() + DIAL_INTERVAL;
+                next_attempt = Instant::now() + Timing::RETRY;
                 self.dial().await
             };
             let dialed = tokio::select! {
@@ -552,7 +529,7 @@ mod tests {
             },
             Arc::new(|_, _, _| {}),
             Arc::new(Once(Mutex::new(Some(near)))),
-            TIMEOUT,
+            Timing::default(),
             Supervisor::new(Threads::current()).group(Group::Node),
         );
         (links, far)

@@ -8,7 +8,7 @@ use kv_runtime::clock::Clock;
 use kv_state::auth::Caller;
 use kv_state::machine::{Command, command};
 
-use crate::config::Timing;
+use crate::timing::Timing;
 
 pub(crate) struct Requests {
     /// The ID of the next proposal. The first ID is random, because IDs must be unique across all members and restarts:

@@ -267,7 +267,7 @@ async fn entries_due_for_purging_are_not_replicated() {
         own.identity(),
         Arc::new(|_, _, _| {}),
         Arc::new(net.clone()),
-        Duration::from_secs(10),
+        with_election_timeout(10),
         Supervisor::new(Threads::current()).group(Group::Node),
     );
     let retention = Arc::new(Retention::default());

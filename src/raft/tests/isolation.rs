@@ -117,7 +117,7 @@ async fn commit_index_is_raised_before_it_is_sent() {
         node.identity(),
         Arc::new(|_, _, _| {}),
         Arc::new(Alone),
-        Duration::from_secs(10),
+        with_election_timeout(10),
         Supervisor::new(Threads::current()).group(Group::Node),
     );
     let mut network = Network {

@@ -317,7 +317,7 @@ async fn address_check_does_not_count_as_a_waiting_founder() {
         plan.expect("valid flags").identity,
         Arc::new(|_, _, _| {}),
         Arc::new(net.clone()),
-        Duration::from_secs(1),
+        Timing::default(),
         Supervisor::new(Threads::current()).group(Group::Node),
     );
     let waiting = net.newcomer(&founder(&scratch, 2, 3));

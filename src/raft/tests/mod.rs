@@ -70,6 +70,13 @@ async fn start(options: Options) -> Node {
         .expect("the member starts")
 }
 
+fn with_election_timeout(seconds: u64) -> Timing {
+    Timing {
+        election: Duration::from_secs(seconds),
+        ..Timing::default()
+    }
+}
+
 /// Runs `work` and then drops its runtime without a shutdown, which simulates a crash.
 fn until_crash<T>(work: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()

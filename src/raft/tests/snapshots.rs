@@ -211,7 +211,7 @@ async fn partial_snapshot_is_deleted_when_its_connection_ends() {
             own.identity(),
             Arc::new(|_, _, _| {}),
             Arc::new(net.clone()),
-            Duration::from_secs(10),
+            with_election_timeout(10),
             Supervisor::new(Threads::current()).group(Group::Node),
         );
         links.separate(other.identity().member_id, Lane::Snapshot)
@@ -284,7 +284,7 @@ fn one_connection(node: &Node) -> (Links, DuplexStream) {
         node.identity(),
         Arc::new(|_, _, _| {}),
         Arc::new(Once(Mutex::new(Some(near)))),
-        Duration::from_secs(10),
+        with_election_timeout(10),
         Supervisor::new(Threads::current()).group(Group::Node),
     );
     (links, far)

@@ -151,7 +151,15 @@ impl Config {
 
     /// How long a request may wait for the cluster.
     pub(crate) fn request_timeout(&self) -> Duration {
-        Duration::from_secs(5) + 2 * self.election
+        self.timing().request()
+    }
+
+    pub(crate) fn timing(&self) -> kv_raft::Timing {
+        kv_raft::Timing {
+            heartbeat: self.heartbeat,
+            election: self.election,
+            pre_vote: self.pre_vote,
+        }
     }
 
     /// Returns the size limit for a message from a client.

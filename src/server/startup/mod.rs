@@ -458,11 +458,7 @@ fn raft_options(config: &Config, initial: kv_raft::InitialFlags) -> kv_raft::Opt
             ..kv_raft::MembershipRules::default()
         },
         version: VERSION.to_string(),
-        timing: kv_raft::Timing {
-            heartbeat: config.heartbeat,
-            election: config.election,
-            pre_vote: config.pre_vote,
-        },
+        timing: config.timing(),
         snapshot_count: config.snapshot_count,
         snapshot_catchup_entries: config.catchup_entries,
         max_request_bytes: config.max_request_bytes,
