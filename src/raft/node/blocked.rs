@@ -78,7 +78,8 @@ fn lacks_entries(node: &Node, leader: u64) -> bool {
 fn missing_voter(node: &Node) -> Option<u64> {
     let own = node.identity().member_id;
     let peers = node.peers();
-    let takes_entries = |id: &u64| *id == own || (peers.is_fit(*id) && !peers.has_fault(*id));
+    let takes_entries =
+        |id: &u64| *id == own || (peers.is_fit(*id) && node.link_fault(*id).is_none());
 
     let (able, unable): (Vec<u64>, Vec<u64>) = node.raft().voter_ids().partition(takes_entries);
     unable

@@ -32,6 +32,7 @@ impl Node {
         let mut led_in = None;
         let mut views = self.leadership();
         let mut asked = BTreeSet::new();
+        let mut logged_faults = BTreeSet::new();
         let mut answers = FuturesUnordered::new();
 
         loop {
@@ -40,8 +41,9 @@ impl Node {
                 Some((id, answer, took)) = answers.next() => {
                     asked.remove(&id);
                     self.handle_ping_result(id, answer, took);
+                    self.log_link_fault(id, &mut logged_faults);
                     let is_heard = self.peers().reports(id, |pong| !pong.unanswered);
-                    if !is_heard || self.peers().has_fault(id) {
+                    if !is_heard || self.link_fault(id).is_some() {
                         next = next.min(Instant::now() + Timing::RETRY);
                     }
                 }
@@ -199,7 +201,7 @@ impl Node {
         match answer {
             Ok(Answer::Pong(pong)) => {
                 self.handle_pong(id, &pong, took);
-                active.set(i64::from(!self.peers().has_fault(id)));
+                active.set(i64::from(self.link_fault(id).is_none()));
             }
             other => {
                 active.set(0);
@@ -240,7 +242,6 @@ impl Node {
             self.reset_backoff(vec![id]);
         }
 
-        self.check_links(id, pong);
         self.compare_hashes(&pong.marks);
     }
 
@@ -252,11 +253,25 @@ impl Node {
         });
     }
 
-    /// Records whether other messages get through to a member that has answered a ping, and logs each change.
-    fn check_links(&self, id: u64, pong: &Pong) {
-        let starved = pong.starved.then(|| "it receives no entries".to_string());
-        let fault = self.links().fault(id).or(starved);
-        if !self.peers().set_fault(id, fault.is_some()) {
+    /// Returns the reason if the member answers pings, but other messages do not reach it.
+    pub(super) fn link_fault(&self, id: u64) -> Option<String> {
+        if !self.peers().is_active(id) {
+            return None;
+        }
+
+        let is_starved = self.peers().reports(id, |pong| pong.starved);
+        let starved = is_starved.then(|| "it receives no entries".to_string());
+        self.links().fault(id).or(starved)
+    }
+
+    /// Logs each change of [`Node::link_fault`]. `logged` has the members whose last line was a fault.
+    fn log_link_fault(&self, id: u64, logged: &mut BTreeSet<u64>) {
+        let fault = self.link_fault(id);
+        let has_changed = match fault {
+            Some(_) => logged.insert(id),
+            None => self.peers().is_active(id) && logged.remove(&id),
+        };
+        if !has_changed {
             return;
         }
 

@@ -105,7 +105,9 @@ impl Voters<'_> {
     /// Returns true if the links to the voter work in both directions.
     fn works(&self, id: u64) -> bool {
         let peers = self.node.peers();
-        self.responds(id) && !peers.has_fault(id) && !peers.reports(id, |pong| pong.unanswered)
+        self.responds(id)
+            && self.node.link_fault(id).is_none()
+            && !peers.reports(id, |pong| pong.unanswered)
     }
 
     /// Returns true if this leader has no working majority, and another voter reaches a majority.

@@ -46,8 +46,6 @@ struct Peer {
     pong: Pong,
     /// When that response arrived.
     answered: Option<Uptime>,
-    /// True if, at that time, other messages to the peer did not get through.
-    has_fault: bool,
     /// The number of open connections from the peer.
     connections: usize,
     /// The number of consecutive pings to the peer that have failed.
@@ -169,18 +167,6 @@ impl Peers {
             peer.answered
                 .is_some_and(|at| now.saturating_sub(at) < limit)
         })
-    }
-
-    /// Returns true if the member has answered a ping, but other messages to it do not get through.
-    pub(super) fn has_fault(&self, id: u64) -> bool {
-        self.is(id, |peer| peer.has_fault)
-    }
-
-    /// Sets the result of [`Peers::has_fault`]. Returns true if it has changed.
-    pub(super) fn set_fault(&self, id: u64, has_fault: bool) -> bool {
-        let mut peers = self.known.lock();
-        let peer = peers.entry(id).or_default();
-        std::mem::replace(&mut peer.has_fault, has_fault) != has_fault
     }
 
     /// Returns true if all pings to the member have succeeded for [`SETTLED_AFTER`].
