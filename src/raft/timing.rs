@@ -55,9 +55,10 @@ impl Timing {
         self.election.max(SECOND)
     }
 
-    /// The limit for opening a connection.
+    /// The limit for opening a connection. TCP, TLS and the upgrade take up to four round trips. To check a certificate, the
+    /// receiver may also ask DNS, which waits 5 s for a server that is down.
     pub(crate) fn connect(&self) -> Duration {
-        self.election
+        5 * SECOND + 4 * self.election.min(Timing::TCP_CONNECT)
     }
 
     /// While a long frame arrives, or reading is paused, its sender gets a receipt this often.
@@ -185,6 +186,8 @@ impl Timing {
     pub(crate) fn assert_order(&self) {
         let election = self.election;
 
+        // A host that is unreachable is reported as that.
+        assert!(self.connect() > Timing::TCP_CONNECT);
         // A connection that carries a long frame is not silent, even if a receipt is late.
         assert!(self.silence() > 2 * self.receipt());
         // The more work a replacement repeats, the later it comes.

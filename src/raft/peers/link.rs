@@ -354,7 +354,8 @@ impl LinkTask {
         let silence = io::Error::new(io::ErrorKind::TimedOut, "the connection is silent");
         self.record_failure(connection.quiet_since(), &silence);
 
-        let mut next_attempt = Instant::now();
+        let noticed = Instant::now();
+        let mut next_attempt = noticed;
         let mut has_failed = false;
         while !self.requests.is_closed() {
             let dial = async {
@@ -372,7 +373,7 @@ impl LinkTask {
             match dialed {
                 Ok(replacement) => {
                     if !has_failed {
-                        self.record_hang();
+                        self.record_hang(noticed);
                     }
                     *connection = replacement;
                     self.push(connection, PROBE);
@@ -409,15 +410,15 @@ impl LinkTask {
         health.failing = Some((since, error.to_string()));
     }
 
-    /// Records that a connection was silent, although a new one opened at once. A single such case is harmless: a
-    /// firewall may have forgotten the connection.
-    fn record_hang(&mut self) {
+    /// Records that a connection was silent at the time `noticed`, although a new one then opened. A single such case is
+    /// harmless: a firewall may have forgotten the connection.
+    fn record_hang(&mut self, noticed: Instant) {
         let now = Instant::now();
         let period = 2 * self.silence;
         if self
             .replaced
             .replace(now)
-            .is_some_and(|last| now < last + period)
+            .is_some_and(|last| noticed < last + period)
         {
             self.health.lock().hangs_until = Some(now + period);
         }

@@ -376,3 +376,18 @@ async fn cut_off_leader_passes_its_log_to_the_only_possible_successor() {
     })
     .await;
 }
+
+/// TLS over a long distance takes this long, and so does a certificate check with slow DNS.
+#[tokio::test(start_paused = true)]
+async fn connection_opens_although_that_takes_several_election_timeouts() {
+    with_members(3, async |router, _, followers| {
+        let follower = id(&followers[0]);
+        router.set(move |packet| packet.touches(follower).then_some(Fate::Reset));
+        inject_delay_async(3 * SECOND).await;
+        router.set(|packet| (packet.bytes == 0).then_some(Fate::Delay(2 * SECOND)));
+
+        let took = outage(&followers[0], 1).await;
+        assert!(took < 5 * SECOND, "{took:?}");
+    })
+    .await;
+}
