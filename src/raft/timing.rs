@@ -6,6 +6,9 @@ use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);
 
+/// etcd replaces a silent connection after this time, whatever the election timeout is.
+const MAX_SILENCE: Duration = Duration::from_secs(5);
+
 /// The heartbeat interval and the election timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
@@ -68,12 +71,12 @@ impl Timing {
 
     /// A connection for small requests counts as silent after this time.
     pub(crate) fn silence(&self) -> Duration {
-        self.election
+        self.election.min(MAX_SILENCE)
     }
 
     /// The same for entries. A replacement sends all unanswered ones again, so TCP first gets time for several attempts.
     pub(crate) fn append_silence(&self) -> Duration {
-        3 * self.election
+        (3 * self.election).min(MAX_SILENCE)
     }
 
     /// The same for a request with a connection of its own. A snapshot would have to start again.
@@ -196,6 +199,8 @@ impl Timing {
         // One silent connection is replaced before a member reports it.
         assert!(self.broken() > self.silence());
         assert!(self.blocked() > self.append_silence() + Timing::CHECK);
+        // A forwarded write is sent again before it times out.
+        assert!(self.request() > self.append_silence());
         // A follower gets the leader's refusal before it gives up.
         assert!(election > self.answer());
 
