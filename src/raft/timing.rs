@@ -164,7 +164,7 @@ impl Timing {
 
     /// A leader pauses for this long, so that a better one is elected.
     pub(crate) fn pause(&self) -> Duration {
-        3 * self.unit()
+        7 * self.unit()
     }
 
     /// It then sends for this long. Only that shows whether entries get through again, and the better leader may need them
@@ -215,6 +215,8 @@ impl Timing {
 
         // All others campaign before a member that abstains. With a shorter log, openraft waits for up to three timeouts.
         assert!(self.max_leaderless() > 3 * election);
+        // Within one pause, such a member notices the silence, waits, and has two round trips for its election.
+        assert!(self.pause() >= election + self.max_leaderless() + 2 * election);
         // Between two pauses, a connection has time to show that it still hangs.
         assert!(self.resume() >= self.append_silence());
         // A member still abstains when its successor finds the same fault, and pauses.
