@@ -79,13 +79,13 @@ impl Waiters {
     }
 
     /// Fails the proposals of `term` and earlier terms after a snapshot was installed. The snapshot may or may not
-    /// contain them, so their outcome is unknown.
+    /// contain them, so their outcome is unknown. Clients of etcd know that only of a timeout, and repeat other failures.
     pub(crate) fn fail_covered(&self, term: u64) {
         let mut parked = self.parked.lock();
         let covered: Vec<_> = parked.extract_if(|_, entry| entry.term <= term).collect();
         drop(parked);
         for (_, entry) in covered {
-            entry.waiter.send(Err(ApiError::LeaderChanged.into())).ok();
+            entry.waiter.send(Err(ApiError::Timeout.into())).ok();
         }
     }
 

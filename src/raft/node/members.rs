@@ -34,7 +34,7 @@ const CHANGE_RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The error for a change that was not appended to the log, so that it can be retried.
 const LATER: ApiError = ApiError::NoLeader;
 
-/// The error for a change that may or may not have been appended to the log.
+/// The error for a change that may or may not have been appended to the log. Clients get a timeout in its place.
 const UNKNOWN: ApiError = ApiError::LeaderChanged;
 
 /// Checks and orders the membership changes.
@@ -64,12 +64,13 @@ impl MemberChanges {
                 }
                 Err(Error::Api(LATER)) => {}
                 // Do not retry a member update whose outcome is unknown: the retry could overwrite a later update.
-                Err(Error::Api(UNKNOWN)) if !matches!(change.change, Some(Change::Update(_))) => {
-                    unknown = true
+                Err(Error::Api(UNKNOWN)) if matches!(change.change, Some(Change::Update(_))) => {
+                    return Err(ApiError::Timeout.into());
                 }
+                Err(Error::Api(UNKNOWN)) => unknown = true,
                 // The leader rejects this retry, because an earlier attempt with an unknown outcome has already made
                 // the change.
-                Err(_) if unknown && is_done(node, change).await => return Ok(()),
+                Err(_) if unknown && is_done(node, change).await? => return Ok(()),
                 Err(error) => return Err(error),
             }
 
@@ -268,19 +269,24 @@ pub(super) async fn promote_added(node: Node) {
     }
 }
 
-/// Returns true if the change is already applied. Without a quorum, only this member's state counts.
-async fn is_done(node: &Node, change: &MemberChange) -> bool {
-    let _ = node.read_index().await;
+/// Returns true if the change is already applied. Fails if this member lacks it, and no quorum confirms that.
+async fn is_done(node: &Node, change: &MemberChange) -> Result<bool, Error> {
+    let confirmed = node.read_index().await;
     let machine = node.machine();
     let cluster = &machine.cluster;
-    match &change.change {
+    let is_done = match &change.change {
         Some(Change::Add(_) | Change::Replace(_)) => cluster.member(change.new_id).is_some(),
         Some(Change::Remove(request)) => cluster.is_removed(request.id),
         Some(Change::Promote(request)) => cluster
             .member(request.id)
             .is_some_and(|member| !member.is_learner),
         Some(Change::Update(_) | Change::Begin(_)) | None => false,
+    };
+
+    if !is_done {
+        confirmed?;
     }
+    Ok(is_done)
 }
 
 /// Notifies a member of its removal, because it does not receive that entry. If the request fails, the member learns

@@ -306,7 +306,7 @@ fn late_rejection_does_not_affect_the_retry() {
     );
     waiting.fail_covered(4);
     let answer = answer.try_recv().expect("an answer");
-    assert!(matches!(answer, Err(Error::Api(ApiError::LeaderChanged))));
+    assert!(matches!(answer, Err(Error::Api(ApiError::Timeout))));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Networks that half work. The faults stay, and the time is simulated.
 
+use kv_api::etcdserverpb::MemberUpdateRequest;
 use kv_runtime::blocking::SimScheduler;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -30,6 +31,11 @@ struct Packet {
 impl Packet {
     fn touches(&self, id: u64) -> bool {
         self.from == id || self.to == id
+    }
+
+    /// The member that has opened the connection.
+    fn dialer(&self) -> u64 {
+        if self.is_response { self.to } else { self.from }
     }
 }
 
@@ -116,12 +122,22 @@ impl Connect for Router {
 
 /// Runs `test` with the leader and the followers. The followers were restarted, so they have taken part in no election.
 async fn with_members(count: usize, test: impl AsyncFnOnce(&Router, &Node, &[Node])) {
+    with_options(count, |_| {}, test).await;
+}
+
+/// Like [`with_members`], with options that `adapt` has changed.
+async fn with_options(
+    count: usize,
+    adapt: fn(&mut Options),
+    test: impl AsyncFnOnce(&Router, &Node, &[Node]),
+) {
     SimScheduler::set(Some(SimScheduler::new(|| Duration::ZERO)));
     let scratch = Scratch::new();
     let router = Router::default();
     let start = async |index: usize| {
         let mut options = founder(&scratch, index + 1, count);
         options.timing = Timing::default();
+        adapt(&mut options);
         router
             .net
             .start_with(Arc::new(RealDisk), Arc::new(router.clone()), options)
@@ -331,16 +347,11 @@ async fn forwarded_write_is_applied_once_if_its_request_or_response_is_lost() {
             let mut is_sent = false;
             let mut loss = Some(Fate::Reset);
             router.set(move |packet| {
-                let dialer = if packet.is_response {
-                    packet.to
-                } else {
-                    packet.from
-                };
                 if packet.lane != Lane::Append || !packet.touches(follower) {
                     return None;
                 }
                 // The follower learns the outcome from its log only after it has sent the write again.
-                if dialer != follower {
+                if packet.dialer() != follower {
                     return Some(Fate::Delay(SECOND));
                 }
                 is_sent |= packet.bytes > 3000;
@@ -388,6 +399,64 @@ async fn connection_opens_although_that_takes_several_election_timeouts() {
 
         let took = outage(&followers[0], 1).await;
         assert!(took < 5 * SECOND, "{took:?}");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_that_arrives_in_a_snapshot_has_an_unknown_outcome() {
+    let short_log = |options: &mut Options| {
+        options.snapshot_count = 5;
+        options.snapshot_catchup_entries = 1;
+    };
+    with_options(3, short_log, async |router, leader, followers| {
+        let follower = id(&followers[0]);
+        router.set(move |packet| {
+            let is_replication = packet.dialer() != follower && packet.lane != Lane::Control;
+            (packet.touches(follower) && is_replication).then_some(Fate::Reset)
+        });
+
+        let write = followers[0].propose(put("forwarded", "v"), Caller::default());
+        let purge = async {
+            until("it is applied", || get(leader, "forwarded") == "v").await;
+            let (index, _) = leader.log_bounds();
+            while leader.log_bounds().1 < index {
+                put_at(leader, "k", "v").await;
+                inject_delay_async(SECOND / 20).await;
+            }
+            router.set(|_| None);
+        };
+
+        let (written, ()) = tokio::join!(write, purge);
+        assert_eq!(get(&followers[0], "forwarded"), "v");
+        assert!(
+            matches!(written, Err(Error::Api(ApiError::Timeout))),
+            "{written:?}"
+        );
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_update_whose_response_is_lost_has_an_unknown_outcome() {
+    with_members(3, async |router, _, followers| {
+        let follower = id(&followers[0]);
+        router.set(move |packet| {
+            (packet.is_response && packet.to == follower).then_some(Fate::Reset)
+        });
+
+        let update = MemberChange {
+            change: Some(Change::Update(MemberUpdateRequest {
+                id: follower,
+                peer_urls: vec!["http://moved:2380".into()],
+            })),
+            ..MemberChange::default()
+        };
+        let updated = followers[0].change_members(update).await;
+        assert!(
+            matches!(updated, Err(Error::Api(ApiError::Timeout))),
+            "{updated:?}"
+        );
     })
     .await;
 }
