@@ -78,6 +78,15 @@ impl Stream {
         }
     }
 
+    /// Lets the kernel discard the unsent bytes when the stream is dropped. By default, it keeps sending them for minutes.
+    pub fn reset_on_drop(&self) -> io::Result<()> {
+        match self {
+            Stream::Tcp(stream) => SockRef::from(stream).set_linger(Some(Duration::ZERO)),
+            Stream::Unix(_) => Ok(()),
+            Stream::Tls(stream) => stream.get_ref().0.reset_on_drop(),
+        }
+    }
+
     /// Returns the peer's IP address. `None` for a Unix socket.
     pub(crate) fn remote(&self) -> Option<IpAddr> {
         self.ends().map(|(remote, _)| remote.ip())

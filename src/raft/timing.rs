@@ -84,6 +84,11 @@ impl Timing {
         6 * self.unit()
     }
 
+    /// A silent connection with writes on it is closed after this time, even if no new one opens.
+    pub(crate) fn abandon(&self) -> Duration {
+        MAX_SILENCE + self.election
+    }
+
     /// A link is broken once it has failed for this long. The restart of a sidecar proxy takes less.
     pub(crate) fn broken(&self) -> Duration {
         2 * self.unit()
@@ -199,8 +204,9 @@ impl Timing {
         // One silent connection is replaced before a member reports it.
         assert!(self.broken() > self.silence());
         assert!(self.blocked() > self.append_silence() + Timing::CHECK);
-        // A forwarded write is sent again before it times out.
-        assert!(self.request() > self.append_silence());
+        // A forwarded write is sent again, or else discarded, before it times out.
+        assert!(self.abandon() > self.append_silence());
+        assert!(self.request() > self.abandon());
         // A follower gets the leader's refusal before it gives up.
         assert!(election > self.answer());
 

@@ -122,7 +122,11 @@ async fn upgrade(
     write_id(headers, FROM, from.member_id);
     write_id(headers, TO, to);
 
-    let response = dialer.send(&target, request).await?;
+    // An abandoned connection must deliver nothing: an old write would overwrite what its client has written since.
+    let stream = dialer.connect(&target, false).await?;
+    stream.reset_on_drop()?;
+
+    let response = Dialer::send_on(stream, request).await?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         let page = Page::read(response).await?;
         let status = page.status;

@@ -15,7 +15,7 @@ use prometheus::IntCounter;
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::Instant;
 
-use super::link::Waiter;
+use super::link::{Ask, Waiter};
 use super::wire::{Frames, Wire, write_frame};
 
 /// Queued requests are combined into one socket write until the write has this many bytes. Combining them saves system
@@ -32,6 +32,8 @@ pub(super) struct Connection {
 
     /// The number of the last request.
     number: u64,
+    /// The number of the last request with forwarded writes, or 0.
+    last_forward: u64,
     /// The requests without a response, by number. A probe has no waiter.
     pending: BTreeMap<u64, Option<Waiter>>,
     /// When the last frame arrived, or else when the wait for one began.
@@ -57,6 +59,7 @@ impl Connection {
             is_flushed: true,
             sent_bytes: metrics::PEER_SENT_BYTES.with_label_values(&[&format!("{to:x}")]),
             number: 0,
+            last_forward: 0,
             pending: BTreeMap::new(),
             quiet_since: Instant::now(),
             probed: None,
@@ -86,6 +89,9 @@ impl Connection {
         }
         self.number += 1;
         self.pending.insert(self.number, waiter);
+        if let Some(Ask::Forward(_)) = request.ask {
+            self.last_forward = self.number;
+        }
 
         let before = self.out.len();
         write_frame(&mut self.out, self.number, request);
@@ -143,6 +149,11 @@ impl Connection {
 
     pub(super) fn quiet_since(&self) -> Instant {
         self.quiet_since
+    }
+
+    /// Returns true if forwarded writes may still be on their way.
+    pub(super) fn has_writes(&self) -> bool {
+        self.pending.contains_key(&self.last_forward)
     }
 
     /// Removes the waiters of the pending requests. Their responses will be ignored.

@@ -3,7 +3,8 @@
 //! Requests are sent in order. If the connection breaks, all pending requests fail, and the next request opens a new one.
 //!
 //! New connections can fail while old ones work, for example if DNS is down or a certificate has expired. So links are
-//! opened before they are needed, and a silent connection is closed only once its replacement is open.
+//! opened before they are needed, and a silent connection is closed only once its replacement is open. The exception is one
+//! with forwarded writes on it, which would arrive long after their clients have given up.
 //!
 //! A link does not limit the time for a response. The caller or the receiver does.
 
@@ -354,6 +355,9 @@ impl LinkTask {
         let silence = io::Error::new(io::ErrorKind::TimedOut, "the connection is silent");
         self.record_failure(connection.quiet_since(), &silence);
 
+        let has_writes = connection.has_writes();
+        let abandon = connection.quiet_since() + self.timing.abandon();
+
         let noticed = Instant::now();
         let mut next_attempt = noticed;
         let mut has_failed = false;
@@ -367,6 +371,7 @@ impl LinkTask {
                 biased;
                 received = connection.received() => return received.map(|()| self.health.lock().failing = None),
                 dialed = dial => dialed,
+                () = tokio::time::sleep_until(abandon), if has_writes => break,
             };
             self.fail(connection.take_waiters(), &silence, true);
 

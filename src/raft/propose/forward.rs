@@ -57,9 +57,19 @@ impl Forwarder {
             is_refused = self.send(&link, &request, &batch) => is_refused,
             // Lost proposals are requeued when an entry of the new term is applied.
             _ = views.wait_for(|now| now.term > term) => false,
+            () = self.given_up(&batch) => false,
         };
         self.numbers.lock().open.remove(&request.number);
         is_refused
+    }
+
+    /// Returns once the leader is out of reach, and no client waits for `batch`. A request that still waits for a connection
+    /// is then never sent.
+    async fn given_up(&self, batch: &Batch) {
+        let mut views = self.role.view.subscribe();
+        while views.wait_for(|view| !view.is_live).await.is_ok() && self.waiters.is_awaited(batch) {
+            tokio::time::sleep(PAUSE).await;
+        }
     }
 
     fn number(&self, term: u64, batch: &Batch) -> Forward {
