@@ -127,7 +127,7 @@ pub(crate) struct Links {
     own: Identity,
     sign: Introducer,
     connect: Arc<dyn Connect>,
-    timing: Timing,
+    pub(super) timing: Timing,
     /// The link for each member and [`Lane`]. All callers share these links.
     links: Mutex<HashMap<(u64, Lane), Link>>,
     pub(crate) appends: Appends,

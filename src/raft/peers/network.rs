@@ -159,10 +159,11 @@ impl Client {
         &self,
         request: &VoteRequest<Types>,
         pre: bool,
-        option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let ask = Ask::RequestVote(message::request_vote(request, pre));
-        let answer = self.link.ask_within(ask, option.hard_ttl()).await;
+        // openraft suggests half of this time, but also counts later votes.
+        let timeout = self.network.links.timing.election;
+        let answer = self.link.ask_within(ask, timeout).await;
         match answer.map_err(|error| unreachable(&error))? {
             Answer::VoteReply(vote_reply) => Ok(message::read_vote_reply(&vote_reply)),
             answer => Err(self.unexpected(answer)),
@@ -218,17 +219,17 @@ impl RaftNetworkV2<Types> for Client {
     async fn vote(
         &mut self,
         request: VoteRequest<Types>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.request_vote(&request, false, option).await
+        self.request_vote(&request, false).await
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<Types>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.request_vote(&request, true, option).await
+        self.request_vote(&request, true).await
     }
 
     async fn full_snapshot(
