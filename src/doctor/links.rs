@@ -21,6 +21,8 @@ pub(crate) struct Link {
     pub(crate) state: State,
     /// Set only if the link is up, and the member has measured it.
     pub(crate) round_trip_ms: Option<f64>,
+    /// True if the link is broken, because responses take longer than the election timeout.
+    pub(crate) is_too_slow: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +74,7 @@ impl Cluster {
             to: to.id,
             state: State::Unknown,
             round_trip_ms: None,
+            is_too_slow: false,
         };
         let Some(node) = self.measured(from.id) else {
             return link;
@@ -88,7 +91,9 @@ impl Cluster {
             link.state = State::Up;
             link.round_trip_ms = round_trip_ms(node, to.id);
         } else if should_be_up && !is_active(&node.before) {
+            let is_too_slow = |sample| value(sample, "kv_peer_too_slow", "To", to.id) > 0.0;
             link.state = State::Broken;
+            link.is_too_slow = is_too_slow(&node.before) || is_too_slow(&node.metrics);
         }
         link
     }

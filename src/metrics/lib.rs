@@ -268,6 +268,7 @@ table! {
     DISK_FREE: IntGauge = gauge("kv_disk_free_bytes", "Free space on the disk of the data or of the log, whichever has less");
     DATA_REPLACED: IntGauge = gauge("kv_damage_repaired_timestamp_seconds", "When damaged data was last replaced by that of the other members; 0 if no saved files show a repair");
     STALLED: IntGauge = gauge("kv_stalled", "1 if the log, a thread or the state machine has made no progress for several seconds");
+    PEER_TOO_SLOW: IntGaugeVec = gauges("kv_peer_too_slow", "1 if a peer answers, but only after --election-timeout", &["To"]);
     QUOTA_RECOVERIES: IntCounterVec = counters("kv_quota_recoveries_total", "Actions that this member took to stay within its quota", &["action"]);
     QUOTA_RECOVERY_TIME: IntGauge = gauge("kv_quota_recovery_seconds", "During a NOSPACE alarm, about when this member clears it; -1 if it will not");
     CLIENT_CALLS: IntCounterVec = counters("kv_client_calls_total", "Calls of each client", CLIENT);

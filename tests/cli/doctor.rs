@@ -13,8 +13,10 @@ use kv_api::etcdserverpb::{
     RequestOp, TxnRequest, WatchCreateRequest,
 };
 use kv_client::{Client, Config};
+use kv_raft::testing::relay;
 use prost::Message;
 use serde_json::Value;
+use tokio::net::TcpListener;
 
 use crate::harness::files::corrupt_files;
 use crate::harness::fuse_disk::LossyDisk;
@@ -691,4 +693,58 @@ fn reports_an_expiring_certificate_and_low_disk_space() {
     let flags = "export ETCDCTL_INSECURE_SKIP_TLS_VERIFY=true";
     let target = Target(format!("export ETCDCTL_ENDPOINTS={url}; {flags}; "));
     target.wait_for(&["certificate", "disk-full"]);
+}
+
+/// Forwards each connection of `gate` to the local `port`, with `delay` in each direction.
+async fn delay_connections(gate: TcpListener, port: u16, delay: Duration) {
+    while let Ok((caller, _)) = gate.accept().await {
+        let Ok(member) = tokio::net::TcpStream::connect(("127.0.0.1", port)).await else {
+            continue;
+        };
+        let (requests, to_caller) = caller.into_split();
+        let (responses, to_member) = member.into_split();
+        tokio::spawn(relay(requests, to_member, delay));
+        tokio::spawn(relay(responses, to_caller, delay));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "full set: slow"]
+async fn log_and_doctor_name_the_election_timeout_if_peers_answer_too_slowly() {
+    let dir = TempDir::new("doctor-distance");
+    let mut servers = Vec::new();
+    for number in 0..2 {
+        let mut server = Server::prepare_member(dir.path(), number, &["--election-timeout=2000"]);
+        let gate = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        server.set_advertised_peer_port(gate.local_addr().expect("an address").port());
+        tokio::spawn(delay_connections(
+            gate,
+            server.peer_port(),
+            Duration::from_millis(150),
+        ));
+        servers.push(server);
+    }
+    let mut servers = Server::found(servers);
+
+    // The other member keeps its long timeout, so that this one gets a leader, and opens its client port.
+    let hasty = &mut servers[0];
+    hasty.kill();
+    hasty.add_flag("--heartbeat-interval=50".into());
+    hasty.add_flag("--election-timeout=250".into());
+    hasty.restart();
+
+    let target = Target::of(&servers);
+    let report = ask_until(
+        || target.sh("kv doctor"),
+        |report| report.contains("Peers answer too slowly"),
+    );
+    assert!(report.contains("raise --election-timeout"), "{report}");
+
+    servers[1].kill();
+    servers[1].add_flag("--heartbeat-interval=50".into());
+    servers[1].add_flag("--election-timeout=250".into());
+    servers[1].spawn();
+    servers[0]
+        .logged("the peers answer too slowly; relieve the network, or raise --election-timeout")
+        .await;
 }

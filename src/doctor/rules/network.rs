@@ -22,6 +22,18 @@ pub(crate) fn broken_link(cluster: &Cluster) -> Vec<Finding> {
     };
 
     let (level, consequence) = network.consequence();
+    if network.links.iter().any(|link| link.is_too_slow) {
+        return vec![finding(
+            level,
+            format!(
+                "Peers answer too slowly: {} in time; {consequence}",
+                network.faults()
+            ),
+            "their responses take longer than --election-timeout; the log of each member has the round trip",
+            "Relieve the network, or raise --election-timeout on all members to ten times the longest round trip.",
+        )];
+    }
+
     let problem = format!("{}; {consequence}", network.faults());
     vec![finding(
         level,

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use kv_api::etcdserverpb::AlarmType;
 use kv_api::kvpb::{Ping, Pong, StateMark};
 use kv_metrics as metrics;
@@ -38,9 +38,9 @@ impl Node {
         loop {
             tokio::select! {
                 biased;
-                Some((id, answer, took)) = answers.next() => {
+                Some((id, answer)) = answers.next() => {
                     asked.remove(&id);
-                    self.handle_ping_result(id, answer, took);
+                    self.handle_ping_result(id, answer);
                     self.log_link_fault(id, &mut logged_faults);
                     let is_heard = self.peers().reports(id, |pong| !pong.unanswered);
                     if !is_heard || self.link_fault(id).is_some() {
@@ -92,8 +92,8 @@ impl Node {
     pub(super) async fn ping_active_members(&self) {
         let active = self.peers().active().into_iter();
         let mut answers: FuturesUnordered<_> = active.map(|(id, _)| self.ping(id)).collect();
-        while let Some((id, answer, took)) = answers.next().await {
-            self.handle_ping_result(id, answer, took);
+        while let Some((id, answer)) = answers.next().await {
+            self.handle_ping_result(id, answer);
         }
     }
 
@@ -123,19 +123,56 @@ impl Node {
         others
     }
 
+    /// Fails after an election timeout. A later response is still measured, so that an operator learns the cause.
     fn ping(
         &self,
         id: u64,
-    ) -> impl Future<Output = (u64, Result<Answer, LinkError>, Duration)> + Send + use<> {
-        let link = self.links().to(id, Lane::Control);
-        let ask = Ask::Ping(Ping {});
-        let clock = self.clock().clone();
-        let timeout = self.timing().election;
+    ) -> impl Future<Output = (u64, Result<Answer, LinkError>)> + Send + use<> {
+        let node = self.clone();
         async move {
-            let start = clock.uptime();
-            let answer = link.ask_within(ask, timeout).await;
-            (id, answer, clock.uptime().saturating_sub(start))
+            let mut measured = Box::pin(node.clone().measure_round_trip(id));
+            if let Ok(answer) = tokio::time::timeout(node.timing().election, &mut measured).await {
+                return (id, answer);
+            }
+
+            node.tasks()
+                .spawn_consensus("late ping", measured.map(drop));
+            (
+                id,
+                Err(LinkError::after(
+                    id,
+                    "no response within --election-timeout",
+                )),
+            )
         }
+    }
+
+    async fn measure_round_trip(self, id: u64) -> Result<Answer, LinkError> {
+        let start = self.clock().uptime();
+        let link = self.links().to(id, Lane::Control);
+        let answer = link
+            .ask_within(Ask::Ping(Ping {}), self.timing().request())
+            .await;
+
+        let is_answered = matches!(answer, Ok(Answer::Pong(_)));
+        let took = is_answered.then(|| self.clock().uptime().saturating_sub(start));
+        self.peers().record_round_trip(id, took);
+
+        let peer = [format!("{id:x}")];
+        if let Some(took) = took {
+            metrics::PEER_ROUND_TRIP
+                .with_label_values(&peer)
+                .observe(took.as_secs_f64());
+        }
+        metrics::PEER_TOO_SLOW
+            .with_label_values(&peer)
+            .set(self.answers_too_slowly(id).into());
+        answer
+    }
+
+    /// Returns true if the member has answered the last ping, but only after the election timeout.
+    pub fn answers_too_slowly(&self, id: u64) -> bool {
+        self.peers().round_trip(id) > self.timing().election
     }
 
     /// Records that a member belongs to another cluster.
@@ -179,7 +216,7 @@ impl Node {
         }
     }
 
-    fn handle_ping_result(&self, id: u64, answer: Result<Answer, LinkError>, took: Duration) {
+    fn handle_ping_result(&self, id: u64, answer: Result<Answer, LinkError>) {
         let own = format!("{:x}", self.identity().member_id);
         let peer = format!("{id:x}");
         let active = metrics::ACTIVE_PEERS.with_label_values(&[&own, &peer]);
@@ -200,7 +237,7 @@ impl Node {
 
         match answer {
             Ok(Answer::Pong(pong)) => {
-                self.handle_pong(id, &pong, took);
+                self.handle_pong(id, &pong);
                 active.set(i64::from(self.link_fault(id).is_none()));
             }
             other => {
@@ -215,14 +252,9 @@ impl Node {
         }
     }
 
-    /// Records that a member has responded to a ping. `took` is the round-trip time.
-    fn handle_pong(&self, id: u64, pong: &Pong, took: Duration) {
+    /// Records that a member has responded to a ping.
+    fn handle_pong(&self, id: u64, pong: &Pong) {
         let peer = format!("{id:x}");
-        metrics::PEER_ROUND_TRIP
-            .with_label_values(&[&peer])
-            .observe(took.as_secs_f64());
-        self.peers().record_round_trip(id, took);
-
         let now = self.clock().uptime();
         let has_returned = self.peers().answered(id, pong, now);
         self.links().keep_open(id, has_returned);

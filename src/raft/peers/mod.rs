@@ -193,9 +193,20 @@ impl Peers {
         reported.collect()
     }
 
-    pub(super) fn record_round_trip(&self, id: u64, took: Duration) {
+    /// Records how long the response to a ping took, even if it came too late. `None` if there was no response.
+    pub(super) fn record_round_trip(&self, id: u64, took: Option<Duration>) {
         let mut peers = self.known.lock();
-        peers.entry(id).or_default().trips.add(took);
+        let trips = &mut peers.entry(id).or_default().trips;
+        match took {
+            Some(took) => trips.add(took),
+            None => trips.last = 0.0,
+        }
+    }
+
+    /// Returns the time of the last ping to the member. Zero if that got no response.
+    pub fn round_trip(&self, id: u64) -> Duration {
+        let peers = self.known.lock();
+        Duration::from_secs_f64(peers.get(&id).map_or(0.0, |peer| peer.trips.last))
     }
 
     /// Returns the round-trip statistics of each member.

@@ -82,6 +82,8 @@ struct Reachability {
     voters: usize,
     reached: Vec<String>,
     missing: Vec<String>,
+    /// The longest round trip to a voter that answers too slowly.
+    slowest: Option<Duration>,
 }
 
 impl Reachability {
@@ -100,28 +102,42 @@ impl Reachability {
             voters.partition(|(reached, _)| *reached)
         });
 
+        let cluster = node.cluster();
+        let slow = cluster
+            .voters()
+            .filter(|voter| node.answers_too_slowly(voter.id));
+        let slowest = slow.map(|voter| node.peers().round_trip(voter.id)).max();
+
         let names =
             |voters: Vec<(bool, String)>| voters.into_iter().map(|(_, name)| name).collect();
         Reachability {
             voters: reached.len() + missing.len(),
             reached: names(reached),
             missing: names(missing),
+            slowest,
         }
     }
 
     fn log(self, since: Duration) {
         let needed = self.voters / 2 + 1;
+        let message = if self.reached.len() >= needed {
+            "no leader, although enough members are reachable: writes and linearizable reads wait for an election"
+        } else if self.slowest.is_some() {
+            "no quorum: the peers answer too slowly; relieve the network, or raise --election-timeout on all members to \
+             ten times the round trip"
+        } else {
+            "no quorum: writes and linearizable reads wait until more members are reachable"
+        };
+
         warn!(
-                    "without-leader-for" = %text::format_duration(round(since)),
-                    "voting-members" = self.voters,
-                    needed,
-                    reached = ?raw(self.reached.clone()),
-                    "not-reached" = ?raw(self.missing.clone()),
-                    "{}",
-                    if self.reached.len() < needed { "no quorum: writes and linearizable reads wait until more members are reachable"
-        } else { "no leader, although enough members are reachable: writes and linearizable reads wait for an election"
-        }
-                );
+            "without-leader-for" = %text::format_duration(round(since)),
+            "voting-members" = self.voters,
+            needed,
+            reached = ?raw(self.reached.clone()),
+            "not-reached" = ?raw(self.missing.clone()),
+            "round-trip" = self.slowest.map(text::format_duration),
+            "{message}"
+        );
     }
 }
 
