@@ -6,11 +6,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::*;
 
-const SECOND: Duration = Duration::from_secs(1);
+pub(super) const SECOND: Duration = Duration::from_secs(1);
 
 /// What happens to bytes on their way.
 #[derive(Clone, Copy, PartialEq)]
-enum Fate {
+pub(super) enum Fate {
     Arrive,
     Delay(Duration),
     /// They, and all bytes behind them, wait until the rule changes.
@@ -20,16 +20,16 @@ enum Fate {
 
 /// Bytes between two members. No bytes stand for the opening of a connection.
 #[derive(Clone, Copy)]
-struct Packet {
+pub(super) struct Packet {
     from: u64,
     to: u64,
-    lane: Lane,
-    is_response: bool,
+    pub(super) lane: Lane,
+    pub(super) is_response: bool,
     bytes: usize,
 }
 
 impl Packet {
-    fn touches(&self, id: u64) -> bool {
+    pub(super) fn touches(&self, id: u64) -> bool {
         self.from == id || self.to == id
     }
 
@@ -42,13 +42,13 @@ impl Packet {
 type Rule = Box<dyn FnMut(Packet) -> Option<Fate> + Send>;
 
 #[derive(Clone, Default)]
-struct Router {
+pub(super) struct Router {
     net: Net,
     rule: Arc<Mutex<Option<Rule>>>,
 }
 
 impl Router {
-    fn set(&self, rule: impl FnMut(Packet) -> Option<Fate> + Send + 'static) {
+    pub(super) fn set(&self, rule: impl FnMut(Packet) -> Option<Fate> + Send + 'static) {
         *self.rule.lock() = Some(Box::new(rule));
     }
 
@@ -121,12 +121,12 @@ impl Connect for Router {
 }
 
 /// Runs `test` with the leader and the followers. The followers were restarted, so they have taken part in no election.
-async fn with_members(count: usize, test: impl AsyncFnOnce(&Router, &Node, &[Node])) {
+pub(super) async fn with_members(count: usize, test: impl AsyncFnOnce(&Router, &Node, &[Node])) {
     with_options(count, |_| {}, test).await;
 }
 
 /// Like [`with_members`], with options that `adapt` has changed.
-async fn with_options(
+pub(super) async fn with_options(
     count: usize,
     adapt: fn(&mut Options),
     test: impl AsyncFnOnce(&Router, &Node, &[Node]),
@@ -163,12 +163,12 @@ async fn with_options(
     }
 }
 
-fn id(node: &Node) -> u64 {
+pub(super) fn id(node: &Node) -> u64 {
     node.identity().member_id
 }
 
 /// Starts a put of `bytes` each 100 ms, and returns the time until one has succeeded.
-async fn outage(node: &Node, bytes: usize) -> Duration {
+pub(super) async fn outage(node: &Node, bytes: usize) -> Duration {
     let start = tokio::time::Instant::now();
     let attempts = (0..300).map(|number| {
         Box::pin(async move {

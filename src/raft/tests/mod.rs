@@ -1,5 +1,6 @@
 //! Tests of complete members in one process.
 
+mod assumptions;
 mod calls;
 mod cluster;
 mod data_dir;
