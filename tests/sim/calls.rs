@@ -23,16 +23,42 @@ pub const LARGE_VALUE_STEP: u64 = 64;
 const LARGE_VALUE_BYTES: usize = 2 * SMALL_PACKET_BYTES + 1;
 
 /// Makes one call. With `serializable`, a read may return the member's stale local data.
-pub async fn call(client: &Client, request: &Request, ttl: i64, serializable: bool) -> Outcome {
-    match answer(client, request, ttl, serializable).await {
+///
+/// Returns `None` for a write whose error tells a client of etcd that it was not applied.
+pub async fn call(
+    client: &Client,
+    request: &Request,
+    ttl: i64,
+    serializable: bool,
+) -> Option<Outcome> {
+    let writes_keys = matches!(
+        request,
+        Request::Put(..) | Request::Delete(_) | Request::Txn(_)
+    );
+    Some(match answer(client, request, ttl, serializable).await {
         Ok((header, body)) => Outcome::Answered(Ok(Response {
             revision: header.map_or(0, |header| header.revision),
             body,
         })),
-        Err(status) => {
-            refusal(&status).map_or(Outcome::Unknown, |error| Outcome::Answered(Err(error)))
-        }
-    }
+        Err(status) => match refusal(&status) {
+            Some(error) => Outcome::Answered(Err(error)),
+            None if writes_keys && !may_be_applied(&status) => return None,
+            None => Outcome::Unknown,
+        },
+    })
+}
+
+/// Returns true for the errors with which etcd leaves the outcome of a write open, and for those that say it was applied.
+fn may_be_applied(status: &Status) -> bool {
+    let texts = [
+        "request timed out",
+        "server stopped",
+        "mvcc: database space exceeded",
+        "the request was applied",
+    ];
+    // A lost connection and an expired deadline lack the prefix.
+    let message = status.message().strip_prefix("etcdserver: ");
+    message.is_none_or(|message| texts.iter().any(|text| message.starts_with(text)))
 }
 
 type Answer = (Option<ResponseHeader>, Body);

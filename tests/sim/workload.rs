@@ -327,9 +327,11 @@ impl Worker {
             }
         });
         let answer = calls::call(client, &request, ttl, serializable);
-        let outcome = timeout(CALL_TIMEOUT, answer)
-            .await
-            .unwrap_or(Outcome::Unknown);
+        let outcome = timeout(CALL_TIMEOUT, answer).await;
+        let Some(outcome) = outcome.unwrap_or(Some(Outcome::Unknown)) else {
+            // The history lacks this write. So if it is applied after all, no order of the operations explains its revision.
+            return Outcome::Unknown;
+        };
         if let Outcome::Answered(Ok(response)) = &outcome {
             self.revision = self.revision.max(response.revision);
         }

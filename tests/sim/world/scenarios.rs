@@ -88,16 +88,22 @@ impl World {
     }
 
     /// Isolates a follower during a burst of writes. It then gets a snapshot, so its watcher must catch up from the store.
+    /// It can still forward a write, whose result is then in the snapshot.
     fn isolate_watched_follower(&mut self, leader: Host, [follower, _]: [Host; 2]) {
         // A member that has just started accepts no clients yet.
         self.run_for(REQUEST_TIME);
 
         self.log(|| format!("m{follower} is isolated during a burst of writes"));
         // A partition would leave entries in flight, and the leader does not purge those.
-        self.break_links_of(follower, LinkFault::DialsFail);
+        for host in self.members.keys() {
+            self.network
+                .break_link(*host, follower, LinkFault::DialsFail);
+        }
         self.network.reset(follower);
         self.clients
             .spawn(workload::watch_burst(self.client_context(), follower));
+        self.clients
+            .spawn(workload::write_burst(self.client_context(), follower, 1));
 
         let revision = |world: &World| world.recorder.with(|records| records.revision_log.last());
         let goal = revision(self) + BURST_WRITES;
