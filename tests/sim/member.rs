@@ -16,7 +16,7 @@ use kv_raft::repair::Repair;
 use kv_raft::testing::cluster::TestMember;
 use kv_raft::{
     Connect, Environment, Fatal, Identity, InitialFlags, InitialState, Lane, Node, PastEvents,
-    Wire, repair,
+    Timing, Wire, repair,
 };
 use kv_server::testing::embedded;
 use kv_server::testing::embedded::Embedded;
@@ -219,7 +219,13 @@ impl Member {
     }
 
     /// Starts the server from the contents of the disk.
-    pub fn start(&mut self, network: &Network, recorder: &Recorder, running: &Running) {
+    pub fn start(
+        &mut self,
+        network: &Network,
+        recorder: &Recorder,
+        running: &Running,
+        timing: Timing,
+    ) {
         self.process = Process::default();
         self.has_disk_fault = false;
         self.computer.boot();
@@ -241,7 +247,7 @@ impl Member {
             running: running.clone(),
             forgotten: self.forgotten.clone(),
         };
-        let (config, mut options) = settings(self.host, &initial);
+        let (config, mut options) = settings(self.host, &initial, timing);
         let connect: Arc<dyn Connect> = Arc::new(Dial {
             network: network.clone(),
             host: self.host,
@@ -314,7 +320,11 @@ fn data_dir(host: Host) -> PathBuf {
     PathBuf::from(format!("/m{host}"))
 }
 
-fn settings(host: Host, initial: &InitialFlags) -> (kv_server::Config, kv_raft::Options) {
+fn settings(
+    host: Host,
+    initial: &InitialFlags,
+    timing: Timing,
+) -> (kv_server::Config, kv_raft::Options) {
     let words = [
         "--name",
         &initial.name,
@@ -322,6 +332,8 @@ fn settings(host: Host, initial: &InitialFlags) -> (kv_server::Config, kv_raft::
         "/data",
         "--log-level",
         "error",
+        &format!("--election-timeout={}", timing.election.as_millis()),
+        &format!("--heartbeat-interval={}", timing.heartbeat.as_millis()),
     ];
     let words: Vec<String> = words.iter().map(|word| word.to_string()).collect();
     let config = embedded::configure(&words).expect("a sound command line");
@@ -332,6 +344,7 @@ fn settings(host: Host, initial: &InitialFlags) -> (kv_server::Config, kv_raft::
             replace_after: REPLACE_AFTER,
             ..kv_raft::MembershipRules::default()
         },
+        timing,
         snapshot_count: 100,
         snapshot_catchup_entries: 50,
         kept_log_bytes: 4 * SEGMENT_BYTES,
@@ -375,7 +388,13 @@ impl Connect for Dial {
             return Box::pin(async { Err(io::ErrorKind::NotFound.into()) });
         };
         let opened = self.network.open(self.host, to, from.member_id, target_id);
-        Box::pin(async move { Ok(Box::new(opened.await?) as Box<dyn Wire>) })
+        let conditions = self.network.conditions();
+        Box::pin(async move {
+            let end = tokio::time::timeout(Timing::TCP_CONNECT, opened).await??;
+            // TCP and the upgrade take a round trip each.
+            tokio::time::sleep(2 * conditions.round_trip + conditions.connect_time).await;
+            Ok(Box::new(end) as Box<dyn Wire>)
+        })
     }
 }
 

@@ -48,6 +48,8 @@ pub enum LinkFault {
     DialsRefused,
     /// Old connections work, but new ones get no response.
     DialsHang,
+    /// A firewall blocks the receiver's port: all connections that the sender opens hang.
+    PortBlocked,
     /// A large piece of data does not arrive, and blocks the rest of its stream, as with a wrong MTU.
     LargePacketsVanish,
 }
@@ -65,6 +67,10 @@ pub struct Conditions {
     pub resets: u32,
     /// Probability, per 100,000, that a write has a flipped bit. Applies only to connections with checksums.
     pub flips: u32,
+    /// The additional round trip between members.
+    pub round_trip: Duration,
+    /// The additional time to open a connection between members, for TLS and DNS.
+    pub connect_time: Duration,
 }
 
 impl Default for Conditions {
@@ -74,6 +80,8 @@ impl Default for Conditions {
             loss: 0,
             resets: 0,
             flips: 0,
+            round_trip: Duration::ZERO,
+            connect_time: Duration::ZERO,
         }
     }
 }
@@ -155,6 +163,10 @@ impl Network {
 
     pub fn set_conditions(&self, conditions: Conditions) {
         self.randomness.lock().conditions = conditions;
+    }
+
+    pub fn conditions(&self) -> Conditions {
+        self.randomness.lock().conditions.clone()
     }
 
     /// Blocks all traffic from `from` to `to`.
@@ -263,7 +275,8 @@ impl Network {
             for (side, (from, to)) in [(one, other), (other, one)].into_iter().enumerate() {
                 let has = |fault: LinkFault| faults.contains(&(from, to, fault));
                 let is_idle = connection.pipes[side].in_flight.is_empty();
-                if is_idle || connection.hangs || has(LinkFault::Cut) {
+                let is_blocked = || faults.contains(&(one, other, LinkFault::PortBlocked));
+                if is_idle || connection.hangs || has(LinkFault::Cut) || is_blocked() {
                     continue;
                 }
 
@@ -281,9 +294,13 @@ impl Network {
     }
 
     fn complete_handshakes(&self, links: &mut Links, now: Duration) {
+        links
+            .handshakes
+            .retain(|handshake| !handshake.answer.is_closed());
         let faults = &links.faults;
         let arrives = |handshake: &mut Handshake| {
             handshake.at <= now
+                && !faults.contains(&(handshake.from, handshake.to, LinkFault::PortBlocked))
                 && !faults.contains(&(handshake.from, handshake.to, LinkFault::DialsHang))
                 && !faults.contains(&(handshake.from, handshake.to, LinkFault::Cut))
                 && !faults.contains(&(handshake.to, handshake.from, LinkFault::Cut))
@@ -331,7 +348,6 @@ impl Network {
                 Some(Ok(())) => Ok(end(0)),
                 _ => Err(ErrorKind::ConnectionRefused.into()),
             };
-            // The caller may have given up. Dropping its end then closes the connection.
             handshake.answer.send(answer).ok();
             links.connections.push(connection);
         }
@@ -476,10 +492,11 @@ impl AsyncWrite for End {
             let bit = randomness.rng.usize(..count * 8);
             piece[bit / 8] ^= 1 << (bit % 8);
         }
+        let distance = randomness.conditions.round_trip / 2 * u32::from(checked);
         let cut = randomness.rng.usize(..=count);
         for piece in [&piece[..cut], &piece[cut..]] {
             if !piece.is_empty() {
-                pipe.send(randomness.arrival(), piece.to_vec());
+                pipe.send(randomness.arrival() + distance, piece.to_vec());
             }
         }
         Poll::Ready(Ok(count))

@@ -19,7 +19,7 @@ use crate::harness::{seeds, test_seed};
 const SEEDS: u64 = 50;
 
 /// A seed that takes longer than this is in an endless loop.
-const SEED_TIMEOUT: Duration = Duration::from_secs(300);
+const SEED_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The prefix of the output line with the result of a run.
 const TRACE: &str = "trace ";

@@ -71,9 +71,15 @@ pub async fn keep_lease(context: ClientContext, host: Host, id: i64) {
 }
 
 /// Asks `host` for a large write, a linearizable read and the event of that write. Repeats this until it succeeds, or
-/// `served` is closed.
-pub async fn probe(context: ClientContext, host: Host, served: watch::Sender<bool>) {
+/// `served` is closed. `round_trip` is that between the members.
+pub async fn probe(
+    context: ClientContext,
+    host: Host,
+    round_trip: Duration,
+    served: watch::Sender<bool>,
+) {
     let mut worker = Worker::new(context);
+    worker.call_timeout += 4 * round_trip;
     while !served.is_closed() {
         if worker.probe_once(host).await.is_some() {
             served.send_replace(true);
@@ -127,6 +133,7 @@ struct Worker {
     count: u64,
     /// The highest revision that this client has seen.
     revision: i64,
+    call_timeout: Duration,
 }
 
 impl Worker {
@@ -142,6 +149,7 @@ impl Worker {
             number,
             count: 0,
             revision: 1,
+            call_timeout: CALL_TIMEOUT,
         }
     }
 
@@ -327,7 +335,7 @@ impl Worker {
             }
         });
         let answer = calls::call(client, &request, ttl, serializable);
-        let outcome = timeout(CALL_TIMEOUT, answer).await;
+        let outcome = timeout(self.call_timeout, answer).await;
         let Some(outcome) = outcome.unwrap_or(Some(Outcome::Unknown)) else {
             // The history lacks this write. So if it is applied after all, no order of the operations explains its revision.
             return Outcome::Unknown;

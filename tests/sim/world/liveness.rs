@@ -7,17 +7,20 @@
 //!   the core cannot reach it. Two majorities overlap, so one voter of the core must still serve the requests.
 //! - The core can lose its quorum, through a change of members or a disk fault that was still pending. Nothing is
 //!   demanded then.
+//!
+//! The election timeout, the round trip and the time to connect are drawn. A second fault follows the first recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kv_raft::Node;
+use fastrand::Rng;
+use kv_raft::{Node, Timing};
 use tokio::sync::watch;
 
 use super::World;
 use crate::sim::member::{self, Member};
-use crate::sim::network::{Host, LinkFault};
+use crate::sim::network::{Conditions, Host, LinkFault};
 use crate::sim::workload;
 
 /// Enough time to replace two leaders whose entries do not arrive, and for a client to repeat its request.
@@ -35,18 +38,62 @@ const CONNECT_TIME: Duration = Duration::from_secs(2);
 /// The latency that a slow disk keeps, in milliseconds. A slow leader is not replaced, and calls must not time out there.
 const LASTING_SLOWNESS_MS: u64 = 200;
 
+/// The longest round trip, as a share of the election timeout. Above it, some requests fail: see `docs/differences.md`.
+const MAX_ROUND_TRIP: f64 = 0.7;
+
+/// The longest additional time to open a connection, in milliseconds.
+const MAX_CONNECT_MS: u64 = 3000;
+
+/// Enough time for one step-down and one election, but less than a former leader abstains.
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(15);
+
+pub(super) fn draw_timing(rng: &mut Rng) -> Timing {
+    let millis = rng.choice([500, 500, 1000, 2000, 5000]);
+    let election = Duration::from_millis(millis.expect("a choice"));
+    Timing {
+        heartbeat: election / rng.u32(5..=10),
+        election,
+        pre_vote: true,
+    }
+}
+
 impl World {
-    /// Heals members until they are a quorum, and demands progress. The other members keep their faults.
-    pub(super) fn heal_only_a_majority(&mut self) {
+    /// Demands progress under the faults that are left, and then under a new one.
+    pub(super) fn run_lasting_faults(&mut self) {
         if !self.clients.is_up() {
             return;
         }
+        let conditions = self.draw_conditions();
+        self.log(|| format!("{conditions:?}"));
+        self.network.set_conditions(conditions);
 
+        let breaks_leader = self.rng.bool();
+        self.heal_only_a_majority(breaks_leader);
+        self.heal_only_a_majority(true);
+    }
+
+    fn draw_conditions(&mut self) -> Conditions {
+        let mut conditions = self.normal_conditions.clone();
+        if self.rng.bool() {
+            let longest = self
+                .timing
+                .election
+                .min(Timing::TCP_CONNECT)
+                .mul_f64(MAX_ROUND_TRIP);
+            conditions.round_trip = (longest - 2 * conditions.delay.1).mul_f64(self.rng.f64());
+        }
+        if self.rng.bool() {
+            conditions.connect_time = Duration::from_millis(self.rng.u64(..MAX_CONNECT_MS));
+        }
+        conditions
+    }
+
+    /// Heals members until they are a quorum, and demands progress. The other members keep their faults.
+    fn heal_only_a_majority(&mut self, breaks_leader: bool) {
         let mut hosts: Vec<Host> = self.members.keys().copied().collect();
         // A server with wrong flags can occupy the address of a healed member.
         hosts.iter().for_each(|host| self.restore_flags(*host));
         self.cancel_recoveries();
-        self.network.set_conditions(self.normal_conditions.clone());
         for member in self.members.values() {
             member
                 .slowness
@@ -57,7 +104,7 @@ impl World {
         self.rng.shuffle(&mut hosts);
         let leader = self.leaders().next();
         if let Some(leader) = leader
-            && self.rng.bool()
+            && breaks_leader
         {
             self.break_connections(leader);
             hosts.sort_by_key(|host| *host == leader);
@@ -72,7 +119,7 @@ impl World {
                 self.run_for(START_TIME);
             }
             if self.quorum_in(&core).is_some() {
-                return self.demand_progress(&core);
+                return self.demand_progress(&core, PROGRESS_TIMEOUT);
             }
         }
     }
@@ -100,7 +147,7 @@ impl World {
         }
         self.kill(leader);
         core.remove(&leader);
-        self.demand_progress(&core);
+        self.demand_progress(&core, PROGRESS_TIMEOUT);
         self.network.heal();
     }
 
@@ -113,14 +160,50 @@ impl World {
 
         let mut core: BTreeSet<Host> = self.members.keys().copied().collect();
         core.remove(&leader);
-        self.demand_progress(&core);
+        self.demand_progress(&core, PROGRESS_TIMEOUT);
         self.network.heal();
     }
 
-    fn demand_progress(&mut self, core: &BTreeSet<Host>) {
+    /// Makes two leaders in a row step down. Only the first one then has the log to win, although it abstains.
+    pub(super) fn block_ports_of_two_leaders(&mut self, first: Host, _: [Host; 2]) {
+        self.run_for(START_TIME);
+        self.block_port(first);
+        let second = self.run_until(|world| world.leaders().find(|host| *host != first));
+        self.network.heal();
+        let Some(second) = second else {
+            return;
+        };
+        self.run_for(CONNECT_TIME);
+
+        self.block_port(second);
+        let mut core: BTreeSet<Host> = self.members.keys().copied().collect();
+        core.remove(&second);
+        for host in core.iter().filter(|host| **host != first) {
+            self.network.cut(second, *host);
+        }
+
+        self.clients
+            .spawn(workload::write_burst(self.client_context(), second, 1));
+        self.demand_progress(&core, STEP_DOWN_TIMEOUT);
+        self.network.heal();
+    }
+
+    fn block_port(&self, host: Host) {
+        self.log(|| format!("a firewall blocks the peer port of m{host}"));
+        for other in self.members.keys() {
+            self.network
+                .break_link(*other, host, LinkFault::PortBlocked);
+        }
+    }
+
+    /// `timeout` is for the default election timeout, and a fast network.
+    fn demand_progress(&mut self, core: &BTreeSet<Host>, timeout: Duration) {
         self.log(|| format!("faults stay, and {core:?} must make progress"));
         let start = self.now;
-        let result = self.await_progress(core);
+        let conditions = self.network.conditions();
+        // Connections, elections, a snapshot and the requests take place one after the other.
+        let for_distance = 6 * conditions.connect_time + 40 * conditions.round_trip;
+        let result = self.await_progress(core, start + self.scaled(timeout) + for_distance);
 
         let waited = self.now - start;
         self.log(|| format!("progress after {waited:?}: {result:?}"));
@@ -131,8 +214,11 @@ impl World {
     }
 
     /// Runs until the demand is met or void, and returns why.
-    fn await_progress(&mut self, core: &BTreeSet<Host>) -> Result<&'static str, String> {
-        let until = self.now + PROGRESS_TIMEOUT;
+    fn await_progress(
+        &mut self,
+        core: &BTreeSet<Host>,
+        until: Duration,
+    ) -> Result<&'static str, String> {
         let mut probes = BTreeMap::new();
         while let Some(voters) = self.quorum_in(core) {
             for host in &voters {
@@ -165,8 +251,13 @@ impl World {
     /// Starts a [`workload::probe`], which runs until it succeeds or the result is dropped.
     fn start_probe(&self, host: Host) -> watch::Receiver<bool> {
         let (served, has_served) = watch::channel(false);
-        self.clients
-            .spawn(workload::probe(self.client_context(), host, served));
+        let round_trip = self.network.conditions().round_trip;
+        self.clients.spawn(workload::probe(
+            self.client_context(),
+            host,
+            round_trip,
+            served,
+        ));
         has_served
     }
 

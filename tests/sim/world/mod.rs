@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use kv_net::Url;
-use kv_raft::{InitialCluster, InitialFlags, InitialState, Node};
+use kv_raft::{InitialCluster, InitialFlags, InitialState, Node, Timing};
 use kv_storage::testing::sim_disk::{Failure, SimDisk};
 
 use super::checker::check_run;
@@ -71,6 +71,8 @@ struct Image {
 pub struct World {
     rng: Rng,
     now: Duration,
+    /// The flags of all members.
+    timing: Timing,
     network: Network,
     /// The network conditions without faults.
     normal_conditions: Conditions,
@@ -135,6 +137,12 @@ impl World {
         let members: BTreeMap<Host, Member> = members.collect();
         World {
             now: Duration::ZERO,
+            // The scenarios of the even seeds race against the default timeouts.
+            timing: if seed.is_multiple_of(2) {
+                Timing::default()
+            } else {
+                liveness::draw_timing(&mut rng)
+            },
             network,
             normal_conditions,
             known: members.keys().copied().collect(),
@@ -160,6 +168,7 @@ impl World {
     }
 
     pub fn run(mut self) -> Verdict {
+        self.log(|| format!("{:?}", self.timing));
         let hosts: Vec<Host> = self.members.keys().copied().collect();
         self.recorder.with(|records| {
             records.hosts.clone_from(&hosts);
@@ -185,7 +194,7 @@ impl World {
                 self.inject_fault();
             }
         }
-        self.heal_only_a_majority();
+        self.run_lasting_faults();
         self.end_faults();
         let recovered = self.recover();
         let mut violations = self
@@ -224,6 +233,11 @@ impl World {
             transport: Transport::Simulated(self.network.clone(), CLIENTS),
             recorder: self.recorder.clone(),
         }
+    }
+
+    /// Stretches a time that suits the default election timeout, if the members have a longer one.
+    fn scaled(&self, time: Duration) -> Duration {
+        time.mul_f64(self.timing.election.as_secs_f64().max(1.0))
     }
 
     fn run_for(&mut self, time: Duration) {
@@ -341,7 +355,7 @@ impl World {
             return self.schedule(10..4000, Recovery::Start(host));
         }
         let member = self.members.get_mut(&host).expect("it is one of them");
-        member.start(&self.network, &self.recorder, &self.running);
+        member.start(&self.network, &self.recorder, &self.running, self.timing);
         self.log(|| format!("m{host} starts"));
     }
 
@@ -712,6 +726,7 @@ impl World {
                     loss: self.rng.u32(..20_000),
                     resets: self.rng.u32(..300),
                     flips: self.rng.u32(..1000),
+                    ..Conditions::default()
                 };
                 self.log(|| format!("{conditions:?}"));
                 self.network.set_conditions(conditions);
@@ -753,11 +768,12 @@ impl World {
             self.network.hang_connections(host);
         }
 
-        let fault = match self.rng.u8(..6) {
+        let fault = match self.rng.u8(..7) {
             0 => return,
             1 => LinkFault::DialsFail,
             2 => LinkFault::DialsRefused,
             3 => LinkFault::DialsHang,
+            4 => LinkFault::PortBlocked,
             _ => LinkFault::LargePacketsVanish,
         };
         let mut links = self.links_of(host);
@@ -820,7 +836,7 @@ impl World {
     /// Waits until all members have converged, all leases have ended and all watchers have caught up.
     fn recover(&mut self) -> Result<(), String> {
         self.recorder.with(|records| records.closing = true);
-        let until = self.now + RECOVERY_TIMEOUT;
+        let until = self.now + self.scaled(RECOVERY_TIMEOUT);
         loop {
             for _ in 0..200 {
                 self.tick();

@@ -36,6 +36,7 @@ pub(super) fn for_seed(seed: u64) -> Vec<Scenario> {
         ],
         3 => vec![World::kill_leader_without_new_connections],
         4 => vec![World::isolate_watched_follower],
+        5 => vec![World::block_ports_of_two_leaders],
         7 => vec![World::lose_large_packets_at_leader],
         _ => Vec::new(),
     }
@@ -156,8 +157,8 @@ impl World {
     }
 
     /// Runs until `find` returns a value, or for [`STATE_TIMEOUT`].
-    fn run_until<T>(&mut self, find: impl Fn(&World) -> Option<T>) -> Option<T> {
-        let until = self.now + STATE_TIMEOUT;
+    pub(super) fn run_until<T>(&mut self, find: impl Fn(&World) -> Option<T>) -> Option<T> {
+        let until = self.now + self.scaled(STATE_TIMEOUT);
         while self.now < until {
             if let Some(found) = find(self) {
                 return Some(found);
