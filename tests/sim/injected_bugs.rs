@@ -1,8 +1,8 @@
 //! Checks that the simulation detects the bugs listed in `tests/sim/injected_bugs.txt`.
 //!
 //! The sources contain none of them. `make test-long SUITE=injected-bugs` injects them into a copy of the tree, enables
-//! one at a time, and runs seeds until a checker or an assertion of the product fails. The same seed must pass without
-//! the bug.
+//! one at a time, and runs its recorded seed. A checker or an assertion of the product must fail, and the same seed must pass
+//! without the bug. A change of the code changes what a seed does. So other seeds are tried next, and printed for the list.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -28,6 +28,7 @@ pub(crate) fn is_made(mistake: &str) -> bool {
 
 struct Bug {
     name: &'static str,
+    seed: u64,
     file: &'static str,
     original: String,
     injected: String,
@@ -38,6 +39,9 @@ impl Bug {
         let mut lines = text.lines();
         let title = lines.next().and_then(|line| line.split_once(": "));
         let (name, _) = title.expect("a name and what is wrong");
+        let seed = lines
+            .next()
+            .and_then(|line| line.strip_prefix("seed ")?.parse().ok());
         let file = lines.next().expect("a file");
         let side = |sign: char| {
             let lines = lines.clone().filter_map(|line| line.strip_prefix(sign));
@@ -45,6 +49,7 @@ impl Bug {
         };
         Bug {
             name,
+            seed: seed.expect("a seed"),
             file,
             original: side('-'),
             injected: side('+').replace("MADE", &format!("crate::is_made({name:?})")),
@@ -143,7 +148,7 @@ fn only_checkers_and_the_products_assertions_detect_a_bug() {
     }
 }
 
-/// At most 5% of the bugs may go undetected. `ONLY` selects bugs by their names, separated by commas.
+/// `ONLY` selects bugs by their names, separated by commas.
 #[test]
 #[ignore = "needs the source tree with the injected bugs: make test-long SUITE=injected-bugs"]
 fn simulation_detects_injected_bugs() {
@@ -159,8 +164,13 @@ fn simulation_detects_injected_bugs() {
 
     let missed = AtomicU64::new(0);
     each(0..bugs.len() as u64, |at| {
-        let name = bugs[at as usize].name;
-        let detected = (1..=seeds).find_map(|seed| {
+        let Bug {
+            name,
+            seed: recorded,
+            ..
+        } = bugs[at as usize];
+        let others = (1..=seeds).filter(|seed| *seed != recorded);
+        let detected = std::iter::once(recorded).chain(others).find_map(|seed| {
             let output = run(seed, &[("INJECTED_BUG", name)]);
             Some((seed, detection(&output_text(&output))?.to_string()))
         });
@@ -174,9 +184,10 @@ fn simulation_detects_injected_bugs() {
             "seed {seed} also fails without {name}:\n{}",
             output_text(&control)
         );
-        println!("{name}: seed {seed}: {reason:.150}");
+        let advice = if seed == recorded { "" } else { " (record it)" };
+        println!("{name}: seed {seed}{advice}: {reason:.150}");
     });
     let (missed, all) = (missed.into_inner(), bugs.len() as u64);
     println!("{} of {all} bugs detected", all - missed);
-    assert!(missed * 20 <= all);
+    assert_eq!(missed, 0);
 }
