@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import wire
 from clients import NEVER, REQUEST_TIMEOUT, Watch, failures, make_progress, outage, readers, seconds_until, writers
+from cluster import QUIET_SECONDS
 from launcher import until
 from network import DROP, IS_SYN, PEER_PORT, RESET, between, drop_open_connections, hits, set_rules
 
@@ -126,6 +127,40 @@ def leader_with_minority(cluster):
     clients = writers([hub])
     set_rules(f"{between([leader, *others], others)} {DROP}")
     return (outage(clients),)
+
+
+@case(writes_within(10))
+def second_leader_port_blocked(cluster):
+    """A firewall blocks the peer ports of two leaders in turn, and the second one reaches only the first"""
+    first, *followers = cluster.start()
+    set_rules(f"ip daddr {first.address} tcp dport {PEER_PORT} {DROP}")
+    until(lambda: cluster.leader() in followers)
+    set_rules()
+    until(first.accepts_writes)
+    time.sleep(QUIET_SECONDS)
+
+    second = until(cluster.leader)
+    (third,) = [member for member in followers if member is not second]
+    # These writes give the first leader a longer log than the third member has.
+    writers([second])
+    clients = writers([third])
+    set_rules(f"ip daddr {second.address} tcp dport {PEER_PORT} {DROP}", f"{between([second], [third])} {DROP}")
+    return (outage(clients),)
+
+
+# New connections are slow.
+
+
+@case(Limit("time until it serves writes", 5, "s"))
+def slow_reverse_dns(cluster):
+    """The peer certificate has a wildcard, reverse lookups take 1.5 s, and a follower restarts"""
+    flags = cluster.issue_peer_certificate(time.time() + 3600, "DNS:*.kv.test")
+    _, follower, _ = cluster.start(*flags, scheme="https", use_names=True)
+    cluster.names.reverse_seconds = 1.5
+
+    follower.kill()
+    follower.start()
+    return (seconds_until(follower.accepts_writes),)
 
 
 # New connections fail, and open ones still work.
@@ -272,6 +307,15 @@ def peer_connections_dropped(cluster):
     return (outage(clients),)
 
 
+@case(writes_within(6))
+def peer_connections_dropped_long_timeout(cluster):
+    """The same with `--election-timeout=5000`"""
+    members = cluster.start("--election-timeout=5000", "--heartbeat-interval=500")
+    clients = writers(members)
+    drop_open_connections(between(members, members))
+    return (outage(clients),)
+
+
 @case(writes_within(6), Limit("time without events", 6, "s"))
 def proxy_connections_dropped(cluster):
     """The proxy's connections are silently dropped"""
@@ -351,6 +395,21 @@ def follower_cut_from_leader(cluster):
     until(hits)
     time.sleep(12)
     return failures(clients), cluster.term() - term
+
+
+@case(Limit("late writes", 0))
+def follower_returns_after_timeout(cluster):
+    """A put times out at a follower that is cut off, and then the link returns"""
+    leader, follower, other = cluster.start()
+    revision = follower.put()
+    set_rules(f"{between([follower], [leader, other])} {DROP}")
+    assert not follower.accepts_writes(timeout=REQUEST_TIMEOUT), "the write has succeeded despite the fault"
+
+    # TCP's pauses double, so it sends the put again within as much time as has passed.
+    time.sleep(1)
+    set_rules()
+    time.sleep(REQUEST_TIMEOUT + 1)
+    return (follower.put() - revision - 1,)
 
 
 @case(NO_FAILED_WRITE, NO_ELECTION)

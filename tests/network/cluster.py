@@ -1,4 +1,4 @@
-"""Members and proxies of kv or etcd, each on its own host, with the default timeouts."""
+"""Members and proxies of kv or etcd, each on its own host."""
 
 import os
 import re
@@ -163,16 +163,16 @@ class Cluster:
         until(proxy.accepts_writes)
         return proxy
 
-    def issue_peer_certificate(self, expiry):
-        """Returns the flags for a certificate that is valid until the Unix time `expiry`."""
+    def issue_peer_certificate(self, expiry, names=None):
+        """Returns the flags for a certificate that is valid until the Unix time `expiry`. By default, it names the addresses."""
         (self.data / "ca.conf").write_text(CA_CONFIG)
         (self.data / "issued").touch()
 
-        addresses = ",".join(f"IP:{member.address}" for member in self.members)
+        names = names or ",".join(f"IP:{member.address}" for member in self.members)
         end = time.strftime("%y%m%d%H%M%SZ", time.gmtime(expiry))
         for command in [
             "req -newkey ed25519 -noenc -keyout ca.key -subj /CN=ca -x509 -out ca.crt",
-            f"req -newkey ed25519 -noenc -keyout peer.key -subj /CN=peer -addext subjectAltName={addresses} -out peer.csr",
+            f"req -newkey ed25519 -noenc -keyout peer.key -subj /CN=peer -addext subjectAltName={names} -out peer.csr",
             f"ca -config ca.conf -batch -notext -cert ca.crt -keyfile ca.key -in peer.csr -enddate {end} -out peer.crt",
         ]:
             run("openssl", *command.split(), cwd=self.data)

@@ -9,6 +9,7 @@ import struct
 import subprocess
 import threading
 from datetime import UTC, datetime
+from ipaddress import ip_address
 
 from launcher import launch, run
 
@@ -90,16 +91,19 @@ def drop_open_connections(links):
 
 
 class NameServer:
-    """Resolves the domains of the hosts. While `is_failing` is set, it answers SERVFAIL."""
+    """Resolves the domains of the hosts. While `is_failing` is set, it answers SERVFAIL. A reverse lookup takes `reverse_seconds`."""
 
     HEADER_BYTES = 12
     TYPE_A = CLASS_IN = 1
+    TYPE_PTR = 12
     RESPONSE_FLAGS = 0x8180
     SERVFAIL = 2
 
     def __init__(self, hosts, directory):
         self.addresses = {host.domain: host.address for host in hosts}
+        self.domains = {ip_address(host.address).reverse_pointer: host.domain for host in hosts}
         self.is_failing = False
+        self.reverse_seconds = 0
 
         for name, text in [("resolv.conf", f"nameserver {ROUTER}\n"), ("nsswitch.conf", "hosts: files dns\n")]:
             (directory / name).write_text(text)
@@ -112,7 +116,8 @@ class NameServer:
     def serve(self):
         while True:
             query, client = self.socket.recvfrom(512)
-            self.socket.sendto(self.respond(query), client)
+            delay = self.reverse_seconds if b"in-addr" in query else 0
+            threading.Timer(delay, self.socket.sendto, (self.respond(query), client)).start()
 
     def respond(self, query):
         labels = []
@@ -132,5 +137,8 @@ class NameServer:
         elif address and kind == self.TYPE_A:
             # A record repeats the question, and adds a lifetime of 0 s and 4 bytes of data.
             records.append(question + struct.pack(">IH4s", 0, 4, socket.inet_aton(address)))
+        elif kind == self.TYPE_PTR and (domain := self.domains.get(".".join(labels))):
+            encoded = b"".join(bytes([len(label)]) + label.encode() for label in [*domain.split("."), ""])
+            records.append(question + struct.pack(">IH", 0, len(encoded)) + encoded)
 
         return query[:2] + struct.pack(">5H", flags, 1, len(records), 0, 0) + question + b"".join(records)

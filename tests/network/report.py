@@ -11,8 +11,8 @@ PAGE = """\
 
 # Network faults
 
-`make test-long SUITE=network` runs members in network namespaces, behind a router that drops or rejects their packets. The members have
-the default timeouts, keep their data in memory, and are restarted once before the fault. A fault stays, unless its row gives a duration.
+`make test-long SUITE=network` runs members in network namespaces, behind a router that drops or rejects their packets. The members keep
+their data in memory, and are restarted once before the fault. Unless a row says otherwise, the timeouts are the defaults, and the fault stays.
 
 {servers}
 
