@@ -103,6 +103,11 @@ impl Timing {
     pub(crate) fn answer(&self) -> Duration {
         self.election * 3 / 4
     }
+
+    /// The follower waits this long for that answer.
+    pub(crate) fn relay(&self) -> Duration {
+        self.round() + self.election
+    }
 }
 
 /// Elections.
@@ -208,7 +213,7 @@ impl Timing {
         assert!(self.abandon() > self.append_silence());
         assert!(self.request() > self.abandon());
         // A follower gets the leader's refusal before it gives up.
-        assert!(election > self.answer());
+        assert!(self.relay() > self.answer() + election);
 
         // The best voter campaigns after the others accept candidates, and before their timers end.
         assert!(self.early_campaign() > election + self.heartbeat);

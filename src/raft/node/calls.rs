@@ -293,7 +293,7 @@ impl Node {
         F: Future<Output = Result<Answer, Error>>,
     {
         let mut views = self.leadership();
-        let timeout = self.timing().election;
+        let timeout = self.timing().relay();
 
         let answered = async {
             loop {
@@ -309,7 +309,11 @@ impl Node {
                     Route::Here { .. } => here().await,
                     Route::To { leader, .. } => {
                         let link = self.links().to(leader, Lane::Clients);
-                        let answer = link.ask_within(ask.clone(), timeout).await;
+                        let answer = tokio::select! {
+                            biased;
+                            answer = link.ask_within(ask.clone(), timeout) => answer,
+                            _ = views.wait_for(|view| view.route() != to) => continue,
+                        };
                         answer.map_err(|_| ApiError::NoLeader.into())
                     }
                     Route::Nowhere => Err(ApiError::NoLeader.into()),

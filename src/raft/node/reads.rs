@@ -187,7 +187,7 @@ impl Node {
             let to = views.borrow_and_update().route();
             let asked = tokio::select! {
                 asked = self.request_index(to) => asked,
-                _ = views.changed() => continue,
+                _ = views.wait_for(|view| view.route() != to) => continue,
             };
             match asked {
                 Ok(end) => return Some(end),
@@ -220,7 +220,7 @@ impl Node {
         let saved_term = self.log().saved_term();
         let ask = Ask::ReadIndex(ReadIndex { saved_term });
         let link = self.links().to(leader, Lane::Control);
-        match link.ask_within(ask, self.timing().round()).await {
+        match link.ask_within(ask, self.timing().relay()).await {
             Ok(Answer::ReadIndex(index)) => Ok(index),
             Ok(Answer::Refusal(refusal)) => Err(refusal.reason),
             Ok(_) => Err("unexpected response from the leader".into()),
