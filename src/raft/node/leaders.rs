@@ -109,7 +109,9 @@ fn next_view(node: &Node, before: Leadership, report: &RaftMetrics<Types>) -> Le
 
     view.is_live = if view.leads {
         let acked = report.last_quorum_acked;
-        let has_quorum = acked.is_some_and(|at| at.elapsed() < election);
+        // That is when the message was sent. Its acknowledgement came a round trip later.
+        let round_trip = node.peers().longest_round_trip().min(election);
+        let has_quorum = acked.is_some_and(|at| at.elapsed() < election + round_trip);
         let is_newly_elected = view.elected.is_some_and(is_recent);
         let is_sole_voter = || report.membership_config.voter_ids().eq([own]);
         has_quorum || is_newly_elected || is_sole_voter()

@@ -209,6 +209,13 @@ impl Peers {
         Duration::from_secs_f64(peers.get(&id).map_or(0.0, |peer| peer.trips.last))
     }
 
+    /// Returns the longest time that the last ping to an active member took.
+    pub(super) fn longest_round_trip(&self) -> Duration {
+        let peers = self.known.lock();
+        let active = peers.values().filter(|peer| peer.active_since.is_some());
+        Duration::from_secs_f64(active.map(|peer| peer.trips.last).fold(0.0, f64::max))
+    }
+
     /// Returns the round-trip statistics of each member.
     pub fn trips(&self) -> Vec<(u64, RoundTrips)> {
         let peers = self.known.lock();

@@ -1,5 +1,7 @@
 //! Counts the round trips between distant members. The time is simulated, so only the network takes any.
 
+use kv_runtime::blocking::SimScheduler;
+
 use super::*;
 use crate::apply;
 use crate::log::retention::Retention;
@@ -50,4 +52,30 @@ async fn snapshot_takes_few_round_trips() {
         assert!(trips < 4.5, "{trips}");
     })
     .await;
+}
+
+/// Each loss of the quorum restarts the TTLs, so no lease would expire.
+#[tokio::test(start_paused = true)]
+async fn leader_keeps_its_quorum_and_followers_read_at_most_of_an_election_timeout() {
+    SimScheduler::set(Some(SimScheduler::new(|| Duration::ZERO)));
+    let scratch = Scratch::new();
+    let net = Net {
+        3: Duration::from_millis(350),
+        ..Net::default()
+    };
+    let nodes = net
+        .found_with(&scratch, 5, |options| options.timing = Timing::default())
+        .await;
+    let leads = leader(&nodes).await;
+
+    let mut leadership = nodes[leads].leadership();
+    leadership.mark_unchanged();
+    for node in &nodes {
+        node.read_index().await.expect("there is a quorum");
+    }
+    assert!(!leadership.has_changed().expect("it runs"));
+
+    for node in nodes {
+        net.stop(node).await;
+    }
 }
