@@ -7,8 +7,8 @@
 //! - A key whose newest record is known to be damaged is deleted. Its older value does not return.
 //! - A flipped bit in a record is corrected only if two checksums confirm it.
 //! - The history ends at the last damaged record, so a watcher of the restored member misses no change silently.
-//! - The report says that nothing is lost only if the log and all listed records are intact, and the tables confirm
-//!   the end of the log. A log alone cannot: erased entries look like space that was never written.
+//! - The report never rules out a loss. Erased entries at the end of a log look like space that was never written, and
+//!   no file records that the member has stopped cleanly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -95,10 +95,7 @@ fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
         kv_raft::check_level(&entry.data)?;
     }
 
-    let mut losses = Losses {
-        is_end_confirmed: entries.is_empty(),
-        ..Losses::default()
-    };
+    let mut losses = Losses::default();
     // The log can replace the end of the journal.
     let knows_segments =
         remains.is_journal_whole || (is_log_whole && remains.has_listed_segments());
@@ -152,8 +149,6 @@ struct Losses {
     /// Whether the end of the log is lost, and whether that of the journal is.
     log: bool,
     journal: bool,
-    /// False if the log has entries that the tables lack.
-    is_end_confirmed: bool,
     /// The lease of each current key that has one.
     leases: BTreeMap<Bytes, i64>,
     /// The last copied record, and the number of later ones of which nothing is known.
@@ -271,16 +266,11 @@ impl Losses {
         }
 
         let mut text = String::from_iter(lost.iter().map(|what| format!("Lost: {what}\n")));
-        let is_complete = lost.is_empty() && self.is_end_confirmed;
         text += match (self.log, machine.auth.is_enabled()) {
-            _ if is_complete => {
-                "Nothing is lost up to this revision, at which both the log and the tables end.\n"
+            _ if lost.is_empty() => {
+                "No loss was found. If the member had stopped cleanly, leave out the last two flags to keep the history.\n"
             }
-            (false, _) if self.is_end_confirmed => "All leases and users are intact.\n",
-            (false, _) => {
-                "The member did not stop cleanly, so its files cannot prove that the log is complete. The writes of the \
-                 last seconds may be missing.\n"
-            }
+            (false, _) => "No loss of leases or users was found.\n",
             (true, true) => {
                 "Warning: authentication is on, but permissions and passwords may be older. Check them.\n"
             }
@@ -288,15 +278,13 @@ impl Losses {
                 "Warning: AUTHENTICATION IS OFF in the snapshot. If it was on, turn it on before clients can connect.\n"
             }
         };
+        if !self.log {
+            text += "After a crash, the writes of the last seconds may be missing: a log cannot prove where it ended.\n";
+        }
 
-        let flags = if is_complete {
-            ""
-        } else {
-            " --bump-revision=1000000000 --mark-compacted"
-        };
         let text = format!(
             "Salvaged revision {revision} to {file}: {keys} keys, {leases} leases, {users} users.\n{text}\
-             Next, with the member's --name and cluster flags:\n  kv utl snapshot restore {file} --data-dir=NEW{flags}\n"
+             Next, with the member's --name and cluster flags:\n  kv utl snapshot restore {file} --data-dir=NEW --bump-revision=1000000000 --mark-compacted\n"
         );
 
         let json = json!({
@@ -306,7 +294,6 @@ impl Losses {
             "users": users,
             "auth_enabled": machine.auth.is_enabled(),
             "lost": lost,
-            "complete": is_complete,
         });
         (text, json)
     }

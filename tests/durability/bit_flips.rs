@@ -248,7 +248,7 @@ fn recover(server: &mut Server, expected: &[Vec<KeyValue>; 2]) -> (Outcome, usiz
     let report = salvage(server);
     let [found, older] = read_all(server);
     let found = found.expect("the current keys");
-    if !report.contains("Lost: ") {
+    if report.contains("No loss was found") {
         assert!(
             [found, older.expect("the history")] == *expected,
             "{report}"

@@ -13,7 +13,7 @@ fn member(setup: &str) -> Fixture {
     let line = "kv put colour older && kv put colour newer && kv put leased intact --ttl=1h";
     member.check(&[(line, 0, "OK"), (setup, 0, "")]);
     member.servers[0].stop();
-    assert!(salvage(&mut member.servers[0]).contains("Nothing is lost"));
+    assert!(salvage(&mut member.servers[0]).contains("No loss was found"));
     member.servers[0].stop();
     member
 }
@@ -81,7 +81,7 @@ fn damaged_key_is_reported_by_its_revision() {
 fn damaged_journal_costs_no_user() {
     let mut member = member(USERS);
     overwrite(&member, "journal", "root");
-    assert_report(&mut member, &["Nothing is lost", "1 users"]);
+    assert_report(&mut member, &["No loss was found", "1 users"]);
     member.check(&[
         ("kv get colour", 1, "user name is empty"),
         ("kv get colour --user=root:secret", 0, "newer"),
@@ -138,7 +138,7 @@ fn shortened_log_is_never_reported_as_complete() {
         ("kv put a erased && kv defrag", true, "Lost: any changes"),
         ("kv defrag && kv put a erased", false, "Lost: any changes"),
         (
-            "kv defrag && kv put a kept && kv put a erased",
+            "kv defrag && kv put a erased",
             true,
             "last seconds may be missing",
         ),
@@ -174,8 +174,7 @@ fn check_flip_costs_nothing(place: impl Fn(&[u8]) -> usize) {
         let at = place(bytes);
         bytes[at] ^= 0x80;
     });
-    let report = salvage(&mut member.servers[0]);
-    assert!(!report.contains("Lost: "), "{report}");
+    assert_report(&mut member, &["No loss was found"]);
     assert_eq!(
         member.sh("kv get '' --prefix").1,
         "colour\nnewer\nshape\nround\n"
