@@ -13,7 +13,8 @@ use kv_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use tonic::transport::Channel;
 
 use crate::harness::files::files_below;
-use crate::harness::{Server, TempDir, scaled, test_seed};
+use crate::harness::shell::Fixture;
+use crate::harness::{Server, TempDir, ask_until, scaled, test_seed};
 
 const TXN_PUTS: usize = 100;
 const VALUE_BYTES: usize = 256;
@@ -166,4 +167,23 @@ fn overwrites_do_not_grow_memory_or_disk() {
         answer.expect("a count").into_inner().count
     });
     assert_eq!(count, keys as i64);
+}
+
+#[test]
+fn size_in_use_falls_after_a_compaction_without_waiting_for_the_interval() {
+    let member = Fixture::with_flags(1, &["--backend-batch-interval=1h"]);
+    let in_use = || {
+        let (_, status) = member.sh("etcdctl endpoint status -w json");
+        let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
+        status[0]["Status"]["dbSizeInUse"].as_u64().expect("a size")
+    };
+    member.check(&[(
+        "seq 50000 | kv put a && kv put a small && kv defrag",
+        0,
+        "OK",
+    )]);
+    let before = in_use();
+
+    member.check(&[("kv compaction 3", 0, "")]);
+    ask_until(in_use, |after| *after < before / 2);
 }

@@ -315,6 +315,12 @@ async fn reclaim_all(
 
     let finished = node.query_local(|machine| machine.store.compaction_finished());
     reclaimed.send_replace(finished);
+
+    // The size in use falls only with a flush. Scripts read it next, to decide on a defragmentation.
+    if unflushed > 0 {
+        let tables = node.tables().clone();
+        blocking(move || tables.flush()).await?;
+    }
     Ok(())
 }
 
