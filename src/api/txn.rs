@@ -243,15 +243,21 @@ fn merge<T: Nesting>(
 /// Predicts [`TxnRequest::allocated_bytes`] for an encoded request, and allocates nothing. Fails if the request is
 /// malformed, or if one of its lists is longer than `max_ops`.
 pub fn decoded_bytes(message: &[u8], max_ops: usize) -> Result<usize, DecodeError> {
-    measure(message, max_ops, 0)
+    measure(message, &mut [0; 3], max_ops, 0)
 }
 
-fn measure(mut txn: &[u8], max_ops: usize, depth: usize) -> Result<usize, DecodeError> {
+/// Adds one part of a transaction to the `lengths` of its three lists. Returns the additional memory in bytes.
+fn measure(
+    mut txn: &[u8],
+    lengths: &mut [usize; 3],
+    max_ops: usize,
+    depth: usize,
+) -> Result<usize, DecodeError> {
     if depth > MAX_DEPTH {
         return Err(too_many());
     }
 
-    let mut lengths = [0; 3];
+    let earlier_bytes = list_bytes(*lengths);
     let mut nested_bytes = 0;
     while let Some((tag, mut item)) = next_message(&mut txn, 1..=3)? {
         let length = &mut lengths[tag as usize - 1];
@@ -260,21 +266,26 @@ fn measure(mut txn: &[u8], max_ops: usize, depth: usize) -> Result<usize, Decode
             return Err(too_many());
         }
 
+        // The decoder joins the nested transactions of one operation, until another kind of request replaces them.
+        let mut nested_lengths = [0; 3];
         let is_operation = tag != 1;
-        while is_operation && let Some((_, inner)) = next_message(&mut item, INNER..=INNER)? {
-            nested_bytes += measure(inner, max_ops, depth + 1)?;
+        while is_operation && let Some((kind, part)) = next_message(&mut item, 1..=INNER)? {
+            match kind {
+                INNER => nested_bytes += measure(part, &mut nested_lengths, max_ops, depth + 1)?,
+                _ => nested_lengths = [0; 3],
+            }
         }
     }
 
+    Ok(list_bytes(*lengths) - earlier_bytes + nested_bytes)
+}
+
+fn list_bytes(lengths: [usize; 3]) -> usize {
     let [compare, success, failure] = lengths.map(|length: usize| match length {
         0 | 1 => length,
         _ => length.next_power_of_two().max(4),
     });
-    Ok(
-        compare * size_of::<Compare>()
-            + (success + failure) * size_of::<RequestOp>()
-            + nested_bytes,
-    )
+    compare * size_of::<Compare>() + (success + failure) * size_of::<RequestOp>()
 }
 
 /// Advances past the next length-delimited field that has one of the `tags`. Returns its tag and its content.
@@ -468,5 +479,20 @@ mod tests {
             assert_eq!(decoded_bytes(&bytes, 8), Err(too_many()));
             assert!(decoded_bytes(&bytes[..bytes.len() - 1], 9).is_err());
         }
+    }
+
+    #[test]
+    fn parts_of_a_nested_transaction_are_counted_together() {
+        let comparison = [0x22, 2, 0x0a, 0];
+        let range = [0x0a, 0];
+        let encode = |operation: &[u8]| [&[0x12, operation.len() as u8], operation].concat();
+
+        let joined = encode(&comparison.repeat(9));
+        let decoded = TxnRequest::decode(&joined[..]).expect("a transaction");
+        assert_eq!(decoded_bytes(&joined, 9), Ok(decoded.allocated_bytes()));
+        assert_eq!(decoded_bytes(&joined, 8), Err(too_many()));
+
+        let replaced = encode(&[&comparison[..], &range, &comparison].concat());
+        assert!(decoded_bytes(&replaced, 1).is_ok());
     }
 }
