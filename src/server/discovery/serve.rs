@@ -82,6 +82,7 @@ impl Serve {
             "--initial-advertise-peer-urls=http://127.0.0.1:0".into(),
             flag("data-dir", self.data_dir.into()),
             // Expose only the discovery service to anonymous clients, and no other API.
+            "--enable-v2=false".into(),
             "--enable-grpc-gateway=false".into(),
             "--listen-client-urls=http://127.0.0.1:0".into(),
             flag("listen-client-http-urls", self.listen.clone().into()),
@@ -109,5 +110,6 @@ mod tests {
         let listens = config.listen_client_http[0].to_string();
         assert_eq!(listens, "http://127.0.0.1:9");
         assert!(!config.enable_v2);
+        assert!(config.explicit.enable_v2, "ETCD_ENABLE_V2 must not apply");
     }
 }
