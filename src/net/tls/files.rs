@@ -119,20 +119,36 @@ impl Pair {
 pub(crate) struct Revoked(pub(super) HashSet<Vec<u8>>);
 
 impl Revoked {
-    /// Reads a list in DER, as etcd does since 3.6, or in PEM, as earlier versions do.
+    /// Reads all lists in a file: in DER, as etcd does since 3.6, or in PEM, as earlier versions do.
     pub(crate) fn read(path: &str) -> Result<Revoked, Reason> {
         let bytes = read(path)?;
-        let unwrapped = CertificateRevocationListDer::from_pem_slice(&bytes);
-        let list = unwrapped.as_ref().map_or(&bytes[..], |list| list.as_ref());
-        let (_, list) = CertificateRevocationList::from_der(list)
-            .map_err(|error| format!("{path}: x509: malformed crl: {error}"))?;
+        Revoked::parse(&bytes).ok_or_else(|| {
+            reason!("{path}: x509: malformed crl: expected complete revocation lists, all in DER or all in PEM")
+        })
+    }
 
-        let revoked = list.iter_revoked_certificates();
-        Ok(Revoked(
-            revoked
-                .map(|certificate| strip_zeros(certificate.raw_serial()))
-                .collect(),
-        ))
+    fn parse(file: &[u8]) -> Option<Revoked> {
+        let mut lists = Vec::new();
+        if str::from_utf8(file).is_ok() {
+            for list in CertificateRevocationListDer::pem_slice_iter(file) {
+                lists.extend_from_slice(&list.ok()?);
+            }
+        } else {
+            lists.extend_from_slice(file);
+        }
+
+        let mut serials = HashSet::new();
+        let mut unread = &lists[..];
+        loop {
+            let (rest, list) = CertificateRevocationList::from_der(unread).ok()?;
+            let revoked = list.iter_revoked_certificates();
+            serials.extend(revoked.map(|certificate| strip_zeros(certificate.raw_serial())));
+
+            unread = rest.trim_ascii_start();
+            if unread.is_empty() {
+                return Some(Revoked(serials));
+            }
+        }
     }
 
     /// Returns the serial number of `certificate` in hex if the certificate is revoked, and `None` otherwise.
@@ -209,5 +225,43 @@ oMw/EaIU4YWNGoexP7ffp/svLkPSRluW7tbwTt7J8V0VobW7Pkvq9f5Z
                 "{label}"
             );
         }
+    }
+
+    #[test]
+    fn every_revocation_list_in_a_file_applies() {
+        let key = rcgen::KeyPair::generate().expect("a key");
+        let issuer = rcgen::Issuer::new(rcgen::CertificateParams::default(), key);
+        let date = rcgen::date_time_ymd(2020, 1, 1);
+        let lists = [7, 8].map(|serial| {
+            let revoked = rcgen::RevokedCertParams {
+                serial_number: serial.into(),
+                revocation_time: date,
+                reason_code: None,
+                invalidity_date: None,
+            };
+            let list = rcgen::CertificateRevocationListParams {
+                this_update: date,
+                next_update: rcgen::date_time_ymd(2021, 1, 1),
+                crl_number: 1.into(),
+                issuing_distribution_point: None,
+                revoked_certs: vec![revoked],
+                key_identifier_method: rcgen::KeyIdMethod::Sha256,
+            };
+            list.signed_by(&issuer).expect("a list")
+        });
+        let der = lists.each_ref().map(|list| list.der().to_vec());
+        let pem = lists.map(|list| list.pem().expect("text").into_bytes());
+
+        for mut file in [der.concat(), pem.concat()] {
+            file.push(b'\n');
+            let revoked = Revoked::parse(&file).expect("two lists");
+            assert_eq!(revoked.0, HashSet::from([vec![7], vec![8]]));
+            assert!(Revoked::parse(&file[..file.len() - 40]).is_none());
+        }
+
+        for mixed in [[&der[0][..], &pem[1]], [&pem[0][..], &der[1]]] {
+            assert!(Revoked::parse(&mixed.concat()).is_none());
+        }
+        assert!(Revoked::parse(b"").is_none());
     }
 }
