@@ -241,6 +241,32 @@ async fn reload_ignores_invalid_files_and_applies_valid_ones_at_once() {
 }
 
 #[tokio::test]
+async fn common_name_in_an_older_encoding_is_read_by_server_and_proxy() {
+    let dir = TempDir::new("tls-name-encoding");
+    let authority = Authority::new("ours");
+    let target = greet(&files(dir.path(), "server", &authority, &authority));
+
+    for name in [
+        rcgen::DnValue::TeletexString("app_user".try_into().expect("ASCII")),
+        rcgen::DnValue::BmpString("app_user".try_into().expect("ASCII")),
+    ] {
+        let mut options = files(dir.path(), "client", &authority, &authority);
+        let mut params = rcgen::CertificateParams::default();
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, name);
+        authority.sign(params, &options.cert, &options.key);
+
+        let greeting = ask(&target, options.clone()).await.expect("a response");
+        assert!(greeting.contains("app_user"), "{greeting}");
+
+        options.forbid_common_name = true;
+        let refusal = Dialer::new(options).check().expect_err("a name");
+        assert!(refusal.text.contains("(app_user)"), "{}", refusal.text);
+    }
+}
+
+#[tokio::test]
 async fn nameless_dialer_never_presents_a_common_name() {
     let dir = TempDir::new("tls-no-common-name");
     let authority = Authority::new("ours");

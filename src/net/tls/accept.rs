@@ -22,7 +22,7 @@ use x509_parser::prelude::X509Certificate;
 use super::files::{Pair, Revoked};
 use super::reloading::Reloading;
 use super::verify::{ClientVerifier, Trusted};
-use super::{HTTP_1, HTTP_2, Options, Settings, address, errors, files, threads, verify};
+use super::{HTTP_1, HTTP_2, Options, Settings, address, errors, files, subject, threads, verify};
 use crate::Remote;
 
 /// Minimum interval between log lines for rejections with the same host and reason. Members retry many times a second.
@@ -253,7 +253,7 @@ impl Acceptor {
 
             self.note_expiry(&parsed);
             if self.options.client_cert_auth {
-                common_name = Some(verify::common_name(&parsed).unwrap_or_default());
+                common_name = Some(subject::common_name(&parsed).map_err(io::Error::other)?);
             }
             if let Some(remote) = remote.filter(|_| self.checks_address()) {
                 address::check(leaf, remote).await?;

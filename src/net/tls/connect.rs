@@ -19,7 +19,7 @@ use super::errors::Mismatch;
 use super::files::Pair;
 use super::reloading::Reloading;
 use super::verify::{ServerVerifier, Trusted};
-use super::{HTTP_1, HTTP_2, Options, Port, Settings, TIMEOUT, errors, files, threads, verify};
+use super::{HTTP_1, HTTP_2, Options, Port, Settings, TIMEOUT, errors, files, subject, threads};
 
 /// Opens TLS connections. Reads its files on first use, because most programs never need them.
 #[derive(Debug, Default)]
@@ -204,8 +204,9 @@ fn check_nameless(path: &str) -> Result<(), Reason> {
         return Ok(());
     }
     let chain = files::certificates(path)?;
-    match verify::common_name(&files::parse(&chain[0])?) {
-        Some(name) => Err(reason!("cert has non empty Common Name ({name}): {path}")),
-        None => Ok(()),
+    match subject::common_name(&files::parse(&chain[0])?) {
+        Ok(name) if name.is_empty() => Ok(()),
+        Ok(name) => Err(reason!("cert has non empty Common Name ({name}): {path}")),
+        Err(reason) => Err(reason!("{path}: {reason}")),
     }
 }

@@ -14,6 +14,7 @@ mod reloading;
 mod replace;
 mod self_signed;
 mod settings;
+mod subject;
 mod summary;
 mod threads;
 mod verify;

@@ -29,7 +29,7 @@ use super::errors::RevokedSerial;
 use super::files::Revoked;
 use super::settings::Settings;
 use super::version_1::Version1;
-use super::{address, files};
+use super::{address, files, subject};
 
 type Certificate<'a> = CertificateDer<'a>;
 
@@ -370,7 +370,9 @@ impl Rules {
                     .flat_map(|host| ServerName::try_from(host.as_str()));
                 names.any(|name| check_name(leaf, &name).is_ok())
             }
-            (names, _) => common_name(&parse(leaf)?).is_some_and(|name| names.contains(&name)),
+            (names, _) => {
+                subject::common_name(&parse(leaf)?).is_ok_and(|name| names.contains(&name))
+            }
         };
 
         if is_named {
@@ -383,13 +385,6 @@ impl Rules {
     fn is_empty(&self) -> bool {
         self.common_names.is_empty() && self.hosts.is_empty()
     }
-}
-
-/// The subject's common name. If there are several, returns the last one.
-pub(crate) fn common_name(certificate: &X509Certificate<'_>) -> Option<String> {
-    let names = certificate.subject().iter_common_name();
-    let name = names.last()?.as_str().ok()?;
-    Some(name.to_string()).filter(|name| !name.is_empty())
 }
 
 /// Verifies client certificates.
