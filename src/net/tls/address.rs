@@ -7,10 +7,14 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kv_base::os_text;
 use rustls::pki_types::CertificateDer;
-use x509_parser::prelude::GeneralName;
+use x509_parser::oid_registry::OID_X509_EXT_SUBJECT_ALT_NAME;
 
-use super::files;
+use super::{files, subject};
 use crate::{dns, hosts};
+
+/// The DER tags of alternative names.
+const DNS_NAME: u8 = 0x82;
+const IP_ADDRESS: u8 = 0x87;
 
 /// The hosts that a certificate is for.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -21,7 +25,8 @@ struct Names {
 
 /// Rejects a certificate that names hosts, but not the one at `remote`. The error text is that of Go.
 pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> io::Result<()> {
-    let names = Names::of(certificate).map_err(io::Error::other)?;
+    let malformed = "x509: certificate has a malformed subjectAltName; create a new one";
+    let names = Names::of(certificate).ok_or_else(|| io::Error::other(malformed))?;
     let remote = remote.to_canonical();
     if names.allow(remote) {
         return Ok(());
@@ -81,21 +86,24 @@ async fn resolves_to(host: String, remote: IpAddr) -> bool {
 }
 
 impl Names {
-    fn of(certificate: &CertificateDer<'_>) -> Result<Names, String> {
-        let parsed = files::parse(certificate)?;
-        let names = parsed
-            .subject_alternative_name()
-            .map_err(|error| format!("x509: malformed certificate: {error}"))?;
+    /// Returns `None` if a name is malformed. Skipping it could leave no names, which allows every address.
+    fn of(certificate: &CertificateDer<'_>) -> Option<Names> {
+        let parsed = files::parse(certificate).ok()?;
+        let extension = parsed.get_extension_unique(&OID_X509_EXT_SUBJECT_ALT_NAME);
+        let Some(extension) = extension.ok()? else {
+            return Some(Names::default());
+        };
 
         let mut found = Names::default();
-        for name in names.iter().flat_map(|names| &names.value.general_names) {
-            match name {
-                GeneralName::IPAddress(bytes) => found.addresses.extend(address(bytes)),
-                GeneralName::DNSName(host) => found.hosts.push(host.to_string()),
+        for (tag, bytes) in subject::sequence(extension.value)? {
+            match tag {
+                IP_ADDRESS => found.addresses.push(address(bytes)?),
+                DNS_NAME if !bytes.is_ascii() => return None,
+                DNS_NAME => found.hosts.push(String::from_utf8_lossy(bytes).into()),
                 _ => {}
             }
         }
-        Ok(found)
+        Some(found)
     }
 
     /// Returns true if the certificate lists the IP address `remote`, or lists no hosts at all. No DNS lookup is needed
@@ -149,6 +157,27 @@ mod tests {
         ];
         for (name, matches) in cases {
             assert_eq!(names.match_host(name), matches, "{name}");
+        }
+    }
+
+    #[test]
+    fn malformed_name_is_neither_skipped_nor_a_host() {
+        const CONSTRUCTED: u8 = 0x20;
+
+        let key = rcgen::KeyPair::generate().unwrap();
+        for (tag, byte, hosts) in [
+            (DNS_NAME, b'a', Some(1)),
+            (DNS_NAME | CONSTRUCTED, b'a', Some(0)),
+            (DNS_NAME, 0xff, None),
+            (IP_ADDRESS, 1, None),
+        ] {
+            let content = vec![0x30, 3, tag, 1, byte];
+            let extension = rcgen::CustomExtension::from_oid_content(&[2, 5, 29, 17], content);
+            let mut params = rcgen::CertificateParams::default();
+            params.custom_extensions.push(extension);
+
+            let names = Names::of(params.self_signed(&key).unwrap().der());
+            assert_eq!(names.map(|names| names.hosts.len()), hosts, "{tag:x}");
         }
     }
 }
