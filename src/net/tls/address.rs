@@ -70,12 +70,37 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> i
     Err(io::Error::other(text))
 }
 
-/// Returns true if a DNS name of the certificate matches `host`.
+/// Returns true if the certificate is for `host`, by the rules of Go. Text that is neither an IP address nor a host
+/// name, such as a wildcard, must be in the certificate literally.
 pub(crate) fn names_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
-    let mut names = Names::of(certificate).unwrap_or_default();
-    // In Go, a name with a final dot matches only a host with that dot, which rustls has removed.
-    names.hosts.retain(|name| !name.ends_with('.'));
-    names.match_host(host)
+    let names = Names::of(certificate).unwrap_or_default();
+    let in_brackets = host
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
+    if let Ok(address) = in_brackets.unwrap_or(host).parse::<IpAddr>() {
+        return names.addresses.contains(&address.to_canonical());
+    }
+
+    let has = |wanted: &str| {
+        names
+            .hosts
+            .iter()
+            .any(|name| name.eq_ignore_ascii_case(wanted))
+    };
+    let relative = host.strip_suffix('.').unwrap_or(host);
+    if !relative.split('.').all(is_label) {
+        return !relative.is_empty() && has(host);
+    }
+
+    let wildcard = relative
+        .split_once('.')
+        .map(|(_, domain)| format!("*.{domain}"));
+    has(host) || has(relative) || wildcard.as_deref().is_some_and(has)
+}
+
+fn is_label(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    !text.is_empty() && !text.starts_with('-') && text.bytes().all(is_allowed)
 }
 
 async fn resolves_to(host: String, remote: IpAddr) -> bool {
@@ -113,15 +138,13 @@ impl Names {
         is_for_all || self.addresses.contains(&remote)
     }
 
+    /// Checks the result of a reverse lookup. As in etcd, a wildcard matches any number of labels here.
     fn match_host(&self, name: &str) -> bool {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         self.hosts.iter().any(|host| {
             let host = host.trim_end_matches('.').to_ascii_lowercase();
             match host.strip_prefix("*.") {
-                // A wildcard matches exactly one non-empty label.
-                Some(domain) => name
-                    .split_once('.')
-                    .is_some_and(|(label, rest)| !label.is_empty() && rest == domain),
+                Some(domain) => name.ends_with(&format!(".{domain}")),
                 None => host == name,
             }
         })
@@ -142,15 +165,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_match_whole_labels() {
+    fn reverse_lookup_matches_any_name_below_a_wildcard() {
         let names = Names {
             addresses: Vec::new(),
             hosts: vec!["*.etcd.Example".into(), "one".into()],
         };
         let cases = [
             ("m1.etcd.example.", true),
-            ("a.m1.etcd.example", false),
-            (".etcd.example", false),
+            ("a.m1.etcd.example", true),
+            ("my-etcd.example", false),
             ("etcd.example", false),
             ("ONE", true),
             ("two", false),

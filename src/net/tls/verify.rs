@@ -330,9 +330,11 @@ pub(crate) fn check_time(certificate: &X509Certificate<'_>, now: UnixTime) -> Re
 /// Rejects a certificate that is not for the host `name`.
 pub(crate) fn check_name(leaf: &Certificate<'_>, name: &ServerName<'_>) -> Result<(), Error> {
     let verified = verify_server_name(&ParsedCertificate::try_from(leaf)?, name);
+    // A handshake removes the final dot of a host name.
+    let is_named = |host: &str| address::names_host(leaf, host.trim_end_matches('.'));
     match (verified, name) {
         // webpki ignores a wildcard before a single label, such as `*.etcd`.
-        (Err(_), ServerName::DnsName(host)) if address::names_host(leaf, host.as_ref()) => Ok(()),
+        (Err(_), ServerName::DnsName(host)) if is_named(host.as_ref()) => Ok(()),
         (verified, _) => verified,
     }
 }
@@ -364,12 +366,7 @@ impl Rules {
     fn check_names(&self, leaf: &Certificate<'_>) -> Result<(), Error> {
         let is_named = match (&self.common_names[..], &self.hosts[..]) {
             ([], []) => true,
-            ([], hosts) => {
-                let mut names = hosts
-                    .iter()
-                    .flat_map(|host| ServerName::try_from(host.as_str()));
-                names.any(|name| check_name(leaf, &name).is_ok())
-            }
+            ([], hosts) => hosts.iter().any(|host| address::names_host(leaf, host)),
             (names, _) => {
                 subject::common_name(&parse(leaf)?).is_ok_and(|name| names.contains(&name))
             }
@@ -720,6 +717,34 @@ mod tests {
             let leaf = params.self_signed(&key).unwrap();
             let checked = check_name(leaf.der(), &ServerName::try_from(host).unwrap());
             assert_eq!(checked.is_ok(), matches, "{pattern} {host}");
+        }
+    }
+
+    #[test]
+    fn each_allowed_host_name_applies_as_in_etcd() {
+        let key = KeyPair::generate().unwrap();
+        for (name, allowed, matches) in [
+            ("*.etcd.test", "*.ETCD.test", true),
+            ("*.etcd.test", "a.etcd.test.", true),
+            ("*.etcd.test", "a.b.etcd.test", false),
+            ("*.etcd.test", "a*.etcd.test", false),
+            ("a.etcd.test", "*.etcd.test", false),
+            ("etcd.2", "etcd.2", true),
+            ("etcd.", "etcd.", true),
+            ("etcd.", "etcd", false),
+            ("::1", "[::1]", true),
+            ("127.0.0.1", "::ffff:127.0.0.1", true),
+            ("*.0.0.1", "127.0.0.1", false),
+            ("", "", false),
+        ] {
+            let params = CertificateParams::new([name.to_string()]).unwrap();
+            let leaf = params.self_signed(&key).unwrap();
+            let rules = Rules {
+                hosts: vec!["other".into(), allowed.into()],
+                ..Rules::default()
+            };
+            let checked = rules.check_names(leaf.der());
+            assert_eq!(checked.is_ok(), matches, "{name} {allowed}");
         }
     }
 
