@@ -310,7 +310,7 @@ impl LoadedServer {
                 rules.revoked = Some(Revoked::read(&options.crl)?);
             }
             let trusted = trusted.map_or_else(|| Trusted::read(&options.trusted_ca), Ok)?;
-            let clients = ClientVerifier::new(trusted, rules, provider.clone())?;
+            let clients = ClientVerifier::new(trusted, rules, provider.clone());
             builder.with_client_cert_verifier(Arc::new(clients))
         } else {
             builder.with_no_client_auth()

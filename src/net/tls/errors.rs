@@ -1,5 +1,6 @@
 //! TLS errors with the texts of Go's library, because operators search logs for those.
 
+use std::sync::Arc;
 use std::{fmt, io, iter};
 
 use jiff::Timestamp;
@@ -236,6 +237,36 @@ pub fn refusal(error: &io::Error) -> Option<String> {
 #[derive(Debug, thiserror::Error)]
 #[error("transport: certificate serial {0} revoked")]
 pub(crate) struct RevokedSerial(pub String);
+
+/// A certificate in a chain fails a check that webpki does not have.
+#[derive(Debug, thiserror::Error)]
+#[error("{subject:?}: {reason}")]
+struct Violation {
+    subject: String,
+    reason: &'static str,
+}
+
+pub(super) fn violation(subject: String, reason: &'static str) -> Error {
+    let violation = Violation { subject, reason };
+    CertificateError::Other(OtherError(Arc::new(violation))).into()
+}
+
+/// Converts an error of webpki. The result selects the alert that the other side receives.
+pub(super) fn from_webpki(error: webpki::Error) -> Error {
+    use webpki::Error::*;
+    Error::InvalidCertificate(match error {
+        UnknownIssuer => CertificateError::UnknownIssuer,
+        InvalidSignatureForPublicKey => CertificateError::BadSignature,
+        RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose,
+        CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
+        CertNotValidYet { time, not_before } => {
+            CertificateError::NotValidYetContext { time, not_before }
+        }
+        InvalidCertValidity => CertificateError::Expired,
+        BadDer | BadDerTime | TrailingData(_) => CertificateError::BadEncoding,
+        other => CertificateError::Other(OtherError(Arc::new(other))),
+    })
+}
 
 /// rustls cannot connect to a host with this name, such as `etcd.2`.
 #[derive(Debug, thiserror::Error)]

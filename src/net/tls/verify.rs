@@ -1,31 +1,43 @@
 //! Certificate verification: the chain of trust, allowed names, and revocation.
 //!
-//! webpki verifies the chain. kv adds three cases that Go accepts and webpki does not:
+//! webpki finds a path to a trusted CA. It checks the signatures and the name constraints. Below the trusted CA, it also
+//! checks dates, basic constraints and extended key usages. Go checks more, so every path must pass [`check_path`]:
+//!
+//! - The dates, basic constraints, path length and extended key usage of the trusted certificate.
+//! - The key usage of each CA. Like Go, kv ignores that of the leaf.
+//! - Critical extensions that Go does not evaluate, including names and name constraints of unknown kinds.
+//! - Policies below the trusted certificate. kv evaluates none, so it rejects a path whose validity depends on them.
+//! - The encoding of these restrictions, and of the leaf's subject.
+//!
+//! [`Rules`] has the checks that etcd adds to those of Go.
+//!
+//! kv also accepts three cases that Go accepts and webpki does not:
 //!
 //! - A certificate that is itself in the trusted file, even if it is marked as a CA, like those of `--auto-tls`.
 //! - A wildcard before a single label.
 //! - A client certificate of X.509 version 1: see [`Version1`].
 
-use std::ops::RangeInclusive;
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{iter, ptr, slice};
 
 use kv_base::{Reason, reason};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::verify_server_name;
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
     SignatureScheme,
 };
-use x509_parser::prelude::X509Certificate;
+use x509_parser::prelude::{GeneralName, ParsedExtension, X509Certificate, X509Extension};
 use x509_parser::time::ASN1Time;
 use x509_parser::x509::X509Version;
 
-use super::errors::RevokedSerial;
+use super::errors::{RevokedSerial, from_webpki, violation};
 use super::files::Revoked;
 use super::settings::Settings;
 use super::version_1::Version1;
@@ -33,19 +45,18 @@ use super::{address, files, subject};
 
 type Certificate<'a> = CertificateDer<'a>;
 
+/// The OID 2.5.29.32.0.
+const ANY_POLICY: &[u8] = &[0x55, 0x1d, 32, 0];
+
 /// The trusted CAs and the directly trusted certificates.
 #[derive(Debug)]
 pub(crate) struct Trusted {
     /// The certificates that may sign others.
-    roots: Arc<RootCertStore>,
+    signers: Vec<Certificate<'static>>,
+    /// The `signers` in webpki's form, in the same order.
+    anchors: RootCertStore,
     /// The subjects of all certificates. A client selects its certificate by them.
     subjects: Vec<DistinguishedName>,
-    /// The Unix times at which all `roots` are valid.
-    all_valid: RangeInclusive<i64>,
-    /// True if all `roots` may sign for both clients and servers.
-    all_unrestricted: bool,
-    /// The lowest path length limit among the `roots`.
-    fewest_intermediates: usize,
     certificates: Vec<Certificate<'static>>,
 }
 
@@ -76,72 +87,91 @@ impl Trusted {
     }
 
     fn new(certificates: Vec<Certificate<'static>>, all: &RootCertStore) -> Trusted {
-        let mut roots = RootCertStore::empty();
-        let signers = || {
-            certificates
-                .iter()
-                .filter(|certificate| may_sign(certificate))
-        };
-        roots.add_parsable_certificates(signers().cloned());
-
-        let (mut from, mut until) = (i64::MIN, i64::MAX);
-        let mut all_unrestricted = true;
-        let mut fewest_intermediates = usize::MAX;
-        for signer in signers().flat_map(parse) {
-            all_unrestricted &= Side::Client.may_use(&signer) && Side::Server.may_use(&signer);
-            fewest_intermediates = fewest_intermediates.min(max_intermediates(&signer));
-            from = from.max(signer.validity().not_before.timestamp());
-            until = until.min(signer.validity().not_after.timestamp());
+        let mut signers = Vec::new();
+        let mut anchors = RootCertStore::empty();
+        for certificate in &certificates {
+            let is_signer = parse(certificate).is_ok_and(|parsed| may_sign(&parsed));
+            if is_signer && anchors.add(certificate.clone()).is_ok() {
+                signers.push(certificate.clone());
+            }
         }
 
         Trusted {
-            all_valid: from..=until,
-            all_unrestricted,
-            fewest_intermediates,
-            roots: Arc::new(roots),
+            signers,
+            anchors,
             subjects: all.subjects(),
             certificates,
         }
     }
 
-    /// Fails unless a verified chain also leads to a CA whose own dates, key usage and path length allow it. Go checks
-    /// these, and webpki does not. If some CA could fail, the verification is repeated with each CA alone.
-    fn check_root(&self, chain: &Chain<'_>) -> Result<(), Error> {
-        let all_allow = self.all_unrestricted
-            && self.all_valid.contains(&(chain.now.as_secs() as i64))
-            && chain.others.len() <= self.fewest_intermediates;
-        if all_allow {
-            return Ok(());
+    /// Fails unless a path that passes [`check_path`] leads from the leaf to a trusted certificate.
+    fn verify(&self, chain: &Chain<'_>) -> Result<(), Error> {
+        let leaf = parse(chain.leaf)?;
+        if self.certificates.contains(chain.leaf) {
+            return check_path(&[&leaf], chain.side, chain.now);
         }
 
-        let mut checked = Err(CertificateError::UnknownIssuer.into());
-        for ca in self.certificates.iter().filter(|ca| may_sign(ca)) {
-            let parsed = parse(ca)?;
-            if checked.is_err() && chain.verify(ca, max_intermediates(&parsed)).is_ok() {
-                checked = check_use(&parsed, chain.side, chain.now);
-            }
+        // webpki would only report that a self-signed certificate is marked as a CA.
+        if leaf.is_ca() && is_self_issued(&leaf) {
+            return Err(CertificateError::UnknownIssuer.into());
         }
-        checked
+
+        if matches!(chain.side, Side::Client)
+            && let Some(client) = Version1::parse(chain.leaf, chain.provider)
+        {
+            return client.verify(&self.signers, chain.others, chain.now);
+        }
+        self.find_path(&leaf, chain)
     }
 
-    /// Returns true if the certificate is itself in the trusted file. Fails if such a certificate has the wrong
-    /// validity period or key usage, or if it is the certificate of an unknown CA.
-    fn has(&self, certificate: &Certificate<'_>, side: Side, now: UnixTime) -> Result<bool, Error> {
-        let is_listed = self
-            .certificates
-            .iter()
-            .any(|trusted| trusted == certificate);
-        if !is_listed {
-            // webpki would only report that a self-signed certificate is marked as a CA.
-            return if is_self_signed_ca(certificate) {
-                Err(CertificateError::UnknownIssuer.into())
-            } else {
-                Ok(false)
-            };
-        }
+    fn find_path(&self, leaf: &X509Certificate<'_>, chain: &Chain<'_>) -> Result<(), Error> {
+        // After a rejected path, webpki tries the next one. Its error type cannot hold the reason.
+        let rejection = Cell::new(None);
+        let check = |path: &webpki::VerifiedPath<'_>| {
+            self.check_candidate(leaf, path, chain).map_err(|error| {
+                rejection.set(Some(error));
+                webpki::Error::UnknownIssuer
+            })
+        };
+        let usage = match chain.side {
+            Side::Client => webpki::KeyUsage::client_auth(),
+            Side::Server => webpki::KeyUsage::server_auth(),
+        };
 
-        check_use(&parse(certificate)?, side, now)?;
-        Ok(true)
+        let algorithms = chain.provider.signature_verification_algorithms.all;
+        let start = webpki::EndEntityCert::try_from(chain.leaf).map_err(from_webpki)?;
+        let found = start.verify_for_usage(
+            algorithms,
+            &self.anchors.roots,
+            chain.others,
+            chain.now,
+            usage,
+            None,
+            Some(&check),
+        );
+        match found {
+            Ok(_) => Ok(()),
+            Err(error) => Err(rejection.take().unwrap_or_else(|| from_webpki(error))),
+        }
+    }
+
+    fn check_candidate(
+        &self,
+        leaf: &X509Certificate<'_>,
+        candidate: &webpki::VerifiedPath<'_>,
+        chain: &Chain<'_>,
+    ) -> Result<(), Error> {
+        // Compare addresses, because the anchor of a renewed CA equals that of the expired one.
+        let mut anchors = self.anchors.roots.iter();
+        let index = anchors.position(|anchor| ptr::eq(anchor, candidate.anchor()));
+        let root = &self.signers[index.ok_or(CertificateError::UnknownIssuer)?];
+
+        let intermediates =
+            Vec::from_iter(candidate.intermediate_certificates().map(|ca| ca.der()));
+        let issuers = intermediates.iter().chain([root]).map(parse);
+        let issuers = issuers.collect::<Result<Vec<_>, _>>()?;
+        let path = Vec::from_iter(iter::once(leaf).chain(&issuers));
+        check_path(&path, chain.side, chain.now)
     }
 }
 
@@ -154,33 +184,46 @@ struct Chain<'a> {
     provider: &'a CryptoProvider,
 }
 
-impl Chain<'_> {
-    /// Fails unless a path with at most `max_intermediates` leads from the leaf to `ca`.
-    fn verify(&self, ca: &Certificate<'_>, max_intermediates: usize) -> Result<(), webpki::Error> {
-        let check_length = |path: &webpki::VerifiedPath<'_>| {
-            let fits = path.intermediate_certificates().count() <= max_intermediates;
-            fits.then_some(())
-                .ok_or(webpki::Error::PathLenConstraintViolated)
-        };
-        let usage = match self.side {
-            Side::Client => webpki::KeyUsage::client_auth(),
-            Side::Server => webpki::KeyUsage::server_auth(),
-        };
+/// Checks the restrictions of each certificate in a path, which starts with the leaf and ends with a trusted certificate.
+pub(super) fn check_path(
+    path: &[&X509Certificate<'_>],
+    side: Side,
+    now: UnixTime,
+) -> Result<(), Error> {
+    for (below, certificate) in path.iter().enumerate() {
+        check_time(certificate, now)?;
+        if !side.may_use(certificate) {
+            return Err(CertificateError::InvalidPurpose.into());
+        }
 
-        let algorithms = self.provider.signature_verification_algorithms.all;
-        let anchors = [webpki::anchor_from_trusted_cert(ca)?];
-        let leaf = webpki::EndEntityCert::try_from(self.leaf)?;
-        leaf.verify_for_usage(
-            algorithms,
-            &anchors,
-            self.others,
-            self.now,
-            usage,
-            None,
-            Some(&check_length),
-        )?;
-        Ok(())
+        let is_trusted = below + 1 == path.len();
+        check_position(certificate, below, is_trusted)?;
     }
+    Ok(())
+}
+
+/// Fails unless the certificate may have this number of others `below` it in a path. The leaf has none.
+fn check_position(
+    certificate: &X509Certificate<'_>,
+    below: usize,
+    is_trusted: bool,
+) -> Result<(), Error> {
+    let reason = if below == 0
+        && let Err(reason) = subject::common_name(certificate)
+    {
+        reason
+    } else if below > 0 && !may_sign(certificate) {
+        "certificate may not sign others; use a CA whose key usage has keyCertSign"
+    } else if below.saturating_sub(1) > max_intermediates(certificate) {
+        "too many intermediates for path length constraint; use a shorter chain"
+    } else if !certificate.extensions().iter().all(is_supported) {
+        "certificate has a malformed restriction or an unsupported critical extension; create a new one without it"
+    } else if !is_trusted && depends_on_policies(certificate, below) {
+        "certificate requires a policy or maps anyPolicy, which kv does not evaluate; create a new one without that"
+    } else {
+        return Ok(());
+    };
+    Err(violation(certificate.subject().to_string(), reason))
 }
 
 /// Returns the path length limit of a CA: how many other CAs may be between it and a leaf.
@@ -188,20 +231,6 @@ fn max_intermediates(ca: &X509Certificate<'_>) -> usize {
     let constraints = ca.basic_constraints().ok().flatten();
     let limit = constraints.and_then(|constraints| constraints.value.path_len_constraint);
     limit.map_or(usize::MAX, |limit| limit as usize)
-}
-
-/// Fails unless the dates and the extended key usage of a trusted certificate allow it for this `side`.
-pub(super) fn check_use(
-    certificate: &X509Certificate<'_>,
-    side: Side,
-    now: UnixTime,
-) -> Result<(), Error> {
-    check_time(certificate, now)?;
-    if side.may_use(certificate) {
-        Ok(())
-    } else {
-        Err(CertificateError::InvalidPurpose.into())
-    }
 }
 
 #[derive(Clone, Copy)]
@@ -213,7 +242,9 @@ pub(super) enum Side {
 impl Side {
     /// Returns true unless the extended key usage of the certificate excludes this side.
     fn may_use(self, certificate: &X509Certificate<'_>) -> bool {
-        let usage = certificate.extended_key_usage().ok().flatten();
+        let Ok(usage) = certificate.extended_key_usage() else {
+            return false;
+        };
         usage.is_none_or(|usage| match self {
             Side::Client => usage.value.any || usage.value.client_auth,
             Side::Server => usage.value.any || usage.value.server_auth,
@@ -225,89 +256,142 @@ fn parse<'a>(certificate: &'a Certificate<'_>) -> Result<X509Certificate<'a>, Er
     files::parse(certificate).map_err(|_| CertificateError::BadEncoding.into())
 }
 
-fn is_self_signed_ca(certificate: &Certificate<'_>) -> bool {
-    parse(certificate)
-        .is_ok_and(|parsed| parsed.is_ca() && parsed.subject().as_raw() == parsed.issuer().as_raw())
+fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
+    certificate.subject().as_raw() == certificate.issuer().as_raw()
 }
 
-/// Returns webpki's error if it accepts a certificate chain neither from a client nor from a server.
+/// Returns the error if kv accepts a certificate chain neither from a client nor from a server.
 ///
 /// Without `trusted` certificates, an unknown issuer and the dates are no errors, and a self-signed certificate is
 /// assumed to be trusted.
 pub(crate) fn objection(chain: &[Certificate<'_>], trusted: &[Certificate<'_>]) -> Option<Error> {
-    use CertificateError::*;
     let (leaf, others) = chain.split_first()?;
-    let provider = Settings::default().provider;
-    let now = UnixTime::now();
-
-    if let Some(client) = Version1::parse(leaf, &provider) {
-        if trusted.is_empty() || trusted.contains(leaf) {
-            return None;
-        }
-        return client.verify(trusted, others, now).err();
+    match trusted {
+        [] => check_without_ca(leaf, others).err(),
+        _ => check_either_side(leaf, others, trusted).err(),
     }
-
-    let parsed = match ParsedCertificate::try_from(leaf) {
-        Ok(parsed) => parsed,
-        Err(error) => return Some(error),
-    };
-    let is_assumed_trusted = trusted.is_empty() && is_self_signed_ca(leaf);
-    if trusted.contains(leaf) || is_assumed_trusted {
-        return None;
-    }
-
-    // The verifier of clients needs at least one root.
-    let anchors = if trusted.is_empty() {
-        &chain[..1]
-    } else {
-        trusted
-    };
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(anchors.iter().cloned());
-
-    let algorithms = provider.signature_verification_algorithms.all;
-    let server =
-        verify_server_cert_signed_by_trust_anchor(&parsed, &roots, others, now, algorithms);
-    let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
-    let client = clients.build().ok()?.verify_client_cert(leaf, others, now);
-    let error = match (server.err()?, client.err()?) {
-        (Error::InvalidCertificate(InvalidPurposeContext { .. }), error) | (error, _) => error,
-    };
-
-    let needs_context = matches!(
-        error,
-        Error::InvalidCertificate(
-            UnknownIssuer | BadSignature | ExpiredContext { .. } | NotValidYetContext { .. }
-        )
-    );
-    (!needs_context || !trusted.is_empty()).then_some(error)
 }
 
-/// Returns true if a trusted certificate may sign others, by the rules of Go. webpki does not check this, so the owner
-/// of a directly trusted client certificate could otherwise sign one for `root`.
-pub(super) fn may_sign(certificate: &Certificate<'_>) -> bool {
-    let Ok(parsed) = parse(certificate) else {
-        return false;
+fn check_either_side(
+    leaf: &Certificate<'_>,
+    others: &[Certificate<'_>],
+    trusted: &[Certificate<'_>],
+) -> Result<(), Error> {
+    let certificates = trusted.iter().map(|ca| ca.clone().into_owned());
+    let trusted = Trusted::new(certificates.collect(), &RootCertStore::empty());
+    let provider = &Settings::default().provider;
+    let now = UnixTime::now();
+    let verify = |side| {
+        trusted.verify(&Chain {
+            leaf,
+            others,
+            side,
+            now,
+            provider,
+        })
     };
 
-    let mut critical = parsed
-        .extensions()
-        .iter()
-        .filter(|extension| extension.critical);
-    if critical.any(|extension| !may_be_critical(extension.oid.as_bytes())) {
-        return false;
+    if Version1::parse(leaf, provider).is_some() {
+        return verify(Side::Client);
     }
 
-    // Older versions have no extensions, so each of their trusted certificates counts as a CA.
-    let is_ca = parsed.version() != X509Version::V3 || parsed.is_ca();
-    let usage = parsed.key_usage();
+    // A handshake needs this even for a directly trusted certificate.
+    ParsedCertificate::try_from(leaf)?;
+    match verify(Side::Server) {
+        Err(Error::InvalidCertificate(CertificateError::InvalidPurpose)) => verify(Side::Client),
+        server => server.or_else(|error| verify(Side::Client).or(Err(error))),
+    }
+}
+
+fn check_without_ca(leaf: &Certificate<'_>, others: &[Certificate<'_>]) -> Result<(), Error> {
+    use CertificateError::*;
+    if Version1::parse(leaf, &Settings::default().provider).is_some() {
+        return check_position(&parse(leaf)?, 0, false);
+    }
+
+    // webpki reports no incomplete path, so follow the names of the issuers.
+    let mut top = leaf;
+    for below in 0..=others.len() {
+        let parsed = parse(top)?;
+        let is_root = is_self_issued(&parsed);
+        check_position(&parsed, below, is_root)?;
+
+        let issuer = parsed.issuer().as_raw();
+        let is_issuer =
+            |ca: &&Certificate<'_>| parse(ca).is_ok_and(|ca| ca.subject().as_raw() == issuer);
+        match others.iter().find(is_issuer) {
+            Some(ca) if !is_root => top = ca,
+            _ => break,
+        }
+    }
+
+    // webpki checks the top certificate only if it is not trusted, and name constraints only if it is.
+    for trusted in [&[], slice::from_ref(top)] {
+        match check_either_side(leaf, others, trusted) {
+            Err(Error::InvalidCertificate(
+                UnknownIssuer | BadSignature | ExpiredContext { .. } | NotValidYetContext { .. },
+            )) => {}
+            checked => checked?,
+        }
+    }
+    Ok(())
+}
+
+/// Returns true if a certificate may sign others. Without this check, a client could sign a certificate for `root`.
+fn may_sign(certificate: &X509Certificate<'_>) -> bool {
+    // Older versions have no extensions, so they count as CAs. webpki accepts them only in the trusted file.
+    let is_ca = certificate.version() != X509Version::V3 || certificate.is_ca();
+    let usage = certificate.key_usage();
     is_ca && usage.is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
 }
 
-/// Returns true for the extensions that Go evaluates: usages, names, constraints, policies and CRL addresses.
-fn may_be_critical(oid: &[u8]) -> bool {
-    // The first two bytes encode 2.5.29.
-    matches!(oid, [0x55, 0x1d, 15 | 17 | 19 | 30..=33 | 36 | 37 | 54])
+/// Returns false for a malformed restriction, and for a critical extension that Go does not evaluate.
+fn is_supported(extension: &X509Extension<'_>) -> bool {
+    use GeneralName::{DNSName, IPAddress, RFC822Name, URI};
+    let is_known =
+        |name: &GeneralName<'_>| matches!(name, DNSName(_) | IPAddress(_) | RFC822Name(_) | URI(_));
+
+    // The first two bytes of each OID encode 2.5.29.
+    let is_evaluated = match (extension.oid.as_bytes(), extension.parsed_extension()) {
+        (_, ParsedExtension::SubjectAlternativeName(names)) => {
+            names.general_names.iter().any(is_known)
+        }
+        (_, ParsedExtension::NameConstraints(constraints)) => {
+            let lists = [
+                &constraints.permitted_subtrees,
+                &constraints.excluded_subtrees,
+            ];
+            if lists.iter().all(|list| list.is_none()) {
+                return false;
+            }
+            let mut subtrees = lists.into_iter().flatten().flatten();
+            subtrees.all(|subtree| is_known(&subtree.base))
+        }
+        // Usages, names, constraints and policy mappings.
+        ([0x55, 0x1d, 15 | 17 | 19 | 30 | 33 | 36 | 37 | 54], parsed) => {
+            return parsed.error().is_none();
+        }
+        // CRL addresses and policies restrict nothing.
+        ([0x55, 0x1d, 31 | 32], _) => true,
+        _ => false,
+    };
+    is_evaluated || !extension.critical
+}
+
+/// Returns true if Go may reject a path for its policies, because of a certificate with this number of others `below` it.
+fn depends_on_policies(certificate: &X509Certificate<'_>, below: usize) -> bool {
+    let mut extensions = certificate.extensions().iter();
+    extensions.any(|extension| match extension.parsed_extension() {
+        ParsedExtension::PolicyConstraints(constraints) => {
+            let exempt = constraints.require_explicit_policy;
+            exempt.is_some_and(|exempt| exempt as usize <= below)
+        }
+        ParsedExtension::PolicyMappings(list) if below > 0 => list.mappings.iter().any(|mapping| {
+            mapping.issuer_domain_policy.as_bytes() == ANY_POLICY
+                || mapping.subject_domain_policy.as_bytes() == ANY_POLICY
+        }),
+        _ => false,
+    })
 }
 
 /// Rejects a certificate that is not valid yet or has expired.
@@ -354,7 +438,7 @@ impl Rules {
             return Ok(());
         };
 
-        for certificate in std::iter::once(leaf).chain(others) {
+        for certificate in iter::once(leaf).chain(others) {
             if let Some(serial) = revoked.find(&parse(certificate)?) {
                 let reason = RevokedSerial(serial.to_string());
                 return Err(CertificateError::Other(OtherError(Arc::new(reason))).into());
@@ -387,8 +471,6 @@ impl Rules {
 /// Verifies client certificates.
 #[derive(Debug)]
 pub(crate) struct ClientVerifier {
-    /// The verifier of certificate chains. `None` if there is no trusted CA.
-    chains: Option<Arc<dyn ClientCertVerifier>>,
     trusted: Trusted,
     rules: Rules,
     provider: Arc<CryptoProvider>,
@@ -399,42 +481,12 @@ impl ClientVerifier {
         trusted: Trusted,
         rules: Rules,
         provider: Arc<CryptoProvider>,
-    ) -> Result<ClientVerifier, String> {
-        let chains =
-            WebPkiClientVerifier::builder_with_provider(trusted.roots.clone(), provider.clone());
-        let chains = if trusted.roots.is_empty() && !trusted.certificates.is_empty() {
-            None
-        } else {
-            Some(chains.build().map_err(|error| error.to_string())?)
-        };
-
-        Ok(ClientVerifier {
-            chains,
+    ) -> ClientVerifier {
+        ClientVerifier {
             trusted,
             rules,
             provider,
-        })
-    }
-
-    fn verify_chain(
-        &self,
-        leaf: &Certificate<'_>,
-        others: &[Certificate<'_>],
-        now: UnixTime,
-    ) -> Result<(), Error> {
-        let chains = self
-            .chains
-            .as_ref()
-            .ok_or(CertificateError::UnknownIssuer)?;
-        chains.verify_client_cert(leaf, others, now)?;
-
-        self.trusted.check_root(&Chain {
-            leaf,
-            others,
-            side: Side::Client,
-            now,
-            provider: &self.provider,
-        })
+        }
     }
 }
 
@@ -449,12 +501,14 @@ impl ClientCertVerifier for ClientVerifier {
         others: &[Certificate<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if !self.trusted.has(leaf, Side::Client, now)? {
-            match Version1::parse(leaf, &self.provider) {
-                Some(leaf) => leaf.verify(&self.trusted.certificates, others, now)?,
-                None => self.verify_chain(leaf, others, now)?,
-            }
-        }
+        self.trusted.verify(&Chain {
+            leaf,
+            others,
+            side: Side::Client,
+            now,
+            provider: &self.provider,
+        })?;
+
         self.rules.check(leaf, others)?;
         Ok(ClientCertVerified::assertion())
     }
@@ -531,24 +585,13 @@ impl ServerCertVerifier for ServerVerifier {
             None => return Err(CertificateError::NotValidForName.into()),
         };
 
-        if !trusted.has(leaf, Side::Server, now)? {
-            let parsed = ParsedCertificate::try_from(leaf)?;
-            let algorithms = self.provider.signature_verification_algorithms.all;
-            verify_server_cert_signed_by_trust_anchor(
-                &parsed,
-                &trusted.roots,
-                others,
-                now,
-                algorithms,
-            )?;
-            trusted.check_root(&Chain {
-                leaf,
-                others,
-                side: Side::Server,
-                now,
-                provider: &self.provider,
-            })?;
-        }
+        trusted.verify(&Chain {
+            leaf,
+            others,
+            side: Side::Server,
+            now,
+            provider: &self.provider,
+        })?;
 
         check_name(leaf, name)?;
         self.rules.check(leaf, others)?;
@@ -603,7 +646,7 @@ mod tests {
     ) -> (bool, bool) {
         let trusted = || Trusted::new(trusted.to_vec(), &RootCertStore::empty());
         let (provider, now) = (Settings::default().provider, UnixTime::now());
-        let clients = ClientVerifier::new(trusted(), Rules::default(), provider.clone()).unwrap();
+        let clients = ClientVerifier::new(trusted(), Rules::default(), provider.clone());
         let servers = ServerVerifier::new(Some(trusted()), Rules::default(), provider);
         let host = ServerName::try_from("host.etcd").unwrap();
         let client = clients.verify_client_cert(leaf, others, now);
@@ -776,28 +819,158 @@ mod tests {
         }
     }
 
+    type Change = fn(&mut CertificateParams);
+
+    /// Returns a leaf, two intermediates and their root. Changes the certificate at `position`.
+    fn path_with(position: usize, change: Change) -> Vec<Certificate<'static>> {
+        let mut path = Vec::new();
+        let mut issuer = None;
+        for level in (0..4).rev() {
+            let (mut params, key) = named(&format!("level {level}"));
+            if level > 0 {
+                params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            }
+            if level == position {
+                change(&mut params);
+            }
+
+            let certificate = match &issuer {
+                Some(issuer) => params.signed_by(&key, issuer),
+                None => params.self_signed(&key),
+            };
+            path.insert(0, certificate.unwrap().into());
+            issuer = Some(Issuer::new(params, key));
+        }
+        path
+    }
+
+    /// Adds the extension 2.5.29.`number`. Its value is a sequence with this `content`.
+    fn add(params: &mut CertificateParams, number: u64, content: &[u8]) {
+        let value = [&[0x30, content.len() as u8], content].concat();
+        let extension = rcgen::CustomExtension::from_oid_content(&[2, 5, 29, number], value);
+        params.custom_extensions.push(extension);
+    }
+
+    fn add_critical(params: &mut CertificateParams, number: u64, content: &[u8]) {
+        add(params, number, content);
+        params.custom_extensions[0].set_criticality(true);
+    }
+
+    fn limit_path(params: &mut CertificateParams, limit: u8) {
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(limit));
+    }
+
     #[test]
-    fn restrictions_of_a_trusted_ca_apply() {
+    fn each_restriction_applies_at_each_position_of_a_path() {
         use rcgen::ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
-        for (usage, is_critical, expected) in [
-            (ClientAuth, false, (true, false)),
-            (ServerAuth, false, (false, true)),
-            (Any, false, (true, true)),
-            (Any, true, (false, false)),
-        ] {
-            let mut unknown = rcgen::CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]);
-            unknown.set_criticality(is_critical);
+        use rcgen::date_time_ymd;
 
-            let (mut params, key) = named("ca");
-            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-            params.extended_key_usages = vec![usage];
-            params.custom_extensions = vec![unknown];
-            let ca = params.self_signed(&key).unwrap().der().clone();
-            let issuer = Issuer::new(params, key);
+        const OTHER_NAME: &[u8] = b"\xa0\x0b\x30\x09\xa0\x07\x06\x01\x2a\xa0\x02\x05\x00";
 
-            let (params, key) = named("alice");
-            let leaf = params.signed_by(&key, &issuer).unwrap();
-            assert_eq!(accepted(&[ca], leaf.der(), &[]), expected);
+        // The letters stand for a change of the leaf, of each intermediate, of the root, and of a directly trusted leaf.
+        // The leaf is then accepted from (b)oth sides, a (c)lient, a (s)erver, or (-) neither.
+        #[rustfmt::skip]
+        let cases: &[(&str, &str, Change)] = &[
+            ("bbbbb", "no restriction", |_| {}),
+            ("-----", "expired", |cert| cert.not_after = date_time_ymd(2001, 1, 1)),
+            ("-----", "not yet valid", |cert| cert.not_before = date_time_ymd(3000, 1, 1)),
+            ("b---b", "no basic constraints", |cert| cert.is_ca = IsCa::NoCa),
+            ("b---b", "no CA", |cert| cert.is_ca = IsCa::ExplicitNoCa),
+            ("-b--b", "path length 0", |cert| limit_path(cert, 0)),
+            ("-bb-b", "path length 1", |cert| limit_path(cert, 1)),
+            ("-bbbb", "path length 2", |cert| limit_path(cert, 2)),
+            ("bbbbb", "may sign", |cert| cert.key_usages = vec![KeyCertSign]),
+            ("b---b", "may not sign", |cert| cert.key_usages = vec![DigitalSignature]),
+            ("-----", "malformed key usage", |cert| add(cert, 15, b"")),
+            ("ccccc", "for clients", |cert| cert.extended_key_usages = vec![ClientAuth]),
+            ("sssss", "for servers", |cert| cert.extended_key_usages = vec![ServerAuth]),
+            ("---bb", "for any usage", |cert| cert.extended_key_usages = vec![Any]),
+            ("-----", "malformed extended usage", |cert| add(cert, 37, b"\x05\x00")),
+            ("bbbbb", "permits the domain", |cert| add_critical(cert, 30, b"\xa0\x08\x30\x06\x82\x04etcd")),
+            ("b---b", "permits another domain", |cert| add(cert, 30, b"\xa0\x08\x30\x06\x82\x04test")),
+            ("b---b", "excludes the domain", |cert| add(cert, 30, b"\xa1\x08\x30\x06\x82\x04etcd")),
+            ("-----", "permits nothing", |cert| add(cert, 30, b"\xa0\x00")),
+            ("bbbbb", "constrains otherName", |cert| add(cert, 30, OTHER_NAME)),
+            ("-----", "constrains otherName, critical", |cert| add_critical(cert, 30, OTHER_NAME)),
+            ("bbbbb", "has a policy", |cert| add(cert, 32, b"\x30\x03\x06\x01\x2a")),
+            ("---bb", "requires a policy", |cert| add(cert, 36, b"\x80\x01\x00")),
+            ("bb-bb", "requires a policy after 2", |cert| add(cert, 36, b"\x80\x01\x02")),
+            ("-----", "malformed policy constraint", |cert| add(cert, 36, b"\x80\x05")),
+            ("bbbbb", "inhibits mappings", |cert| add(cert, 36, b"\x81\x01\x00")),
+            ("bbbbb", "maps a policy", |cert| add(cert, 33, b"\x30\x06\x06\x01\x2a\x06\x01\x2b")),
+            ("b--bb", "maps anyPolicy", |cert| add(cert, 33, b"\x30\x09\x06\x01\x2a\x06\x04\x55\x1d\x20\x00")),
+            ("bbbbb", "unknown extension", |cert| add(cert, 99, b"")),
+            ("-----", "unknown extension, critical", |cert| add_critical(cert, 99, b"")),
+            ("-----", "unknown kind of name, critical", |cert| {
+                cert.subject_alt_names.clear();
+                add_critical(cert, 17, b"\x88\x01\x2a");
+            }),
+            ("-bbb-", "unsupported string type", |cert| {
+                let name = rcgen::DnValue::UniversalString("root".try_into().unwrap());
+                cert.distinguished_name.push(DnType::CommonName, name);
+            }),
+        ];
+
+        for &(expected, name, change) in cases {
+            let letters = [(0, 3), (1, 3), (2, 3), (3, 3), (0, 0)].map(|(changed, trusted)| {
+                let path = path_with(changed, change);
+                let trusted = &path[trusted..=trusted];
+                let letter = match accepted(trusted, &path[0], &path[1..]) {
+                    (true, true) => 'b',
+                    (true, false) => 'c',
+                    (false, true) => 's',
+                    (false, false) => '-',
+                };
+
+                assert_eq!(objection(&path, trusted).is_some(), letter == '-', "{name}");
+                letter
+            });
+            assert_eq!(String::from_iter(letters), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn restriction_of_an_intermediate_is_reported_without_the_root() {
+        let cases: [(Change, &str); 3] = [
+            (|ca| ca.key_usages = vec![DigitalSignature], "may not sign"),
+            (|ca| add(ca, 36, b"\x80\x01\x00"), "requires a policy"),
+            (
+                |ca| add(ca, 30, b"\xa1\x04\x30\x02\x82\x00"),
+                "NameConstraint",
+            ),
+        ];
+        for (change, reason) in cases {
+            let error = objection(&path_with(2, change)[..3], &[]).expect(reason);
+            assert!(error.to_string().contains(reason), "{error}");
+        }
+
+        assert_eq!(objection(&path_with(2, |_| {})[..3], &[]), None);
+    }
+
+    #[test]
+    fn rejected_path_does_not_hide_a_valid_one() {
+        let (mut params, key) = named("ca");
+        limit_path(&mut params, 1);
+        let mut trusted = [2001, 4000].map(|year| {
+            params.not_after = rcgen::date_time_ymd(year, 1, 1);
+            params.self_signed(&key).unwrap().into()
+        });
+        let ca = Issuer::new(params, key);
+
+        let (mut params, key) = named("intermediate");
+        limit_path(&mut params, 0);
+        let mut others = [DigitalSignature, KeyCertSign].map(|usage| {
+            params.key_usages = vec![usage];
+            params.signed_by(&key, &ca).unwrap().into()
+        });
+        let intermediate = Issuer::new(params, key);
+
+        let (params, key) = named("alice");
+        let leaf = params.signed_by(&key, &intermediate).unwrap();
+        for _ in 0..2 {
+            assert_eq!(accepted(&trusted, leaf.der(), &others), (true, true));
+            trusted.reverse();
+            others.reverse();
         }
     }
 }

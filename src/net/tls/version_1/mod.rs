@@ -6,8 +6,6 @@
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
-
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key,
@@ -15,12 +13,12 @@ use rustls::crypto::{
 use rustls::pki_types::{
     CertificateDer, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime,
 };
-use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError, PeerMisbehaved};
+use rustls::{CertificateError, DigitallySignedStruct, Error, PeerMisbehaved};
 use webpki::RawPublicKeyEntity;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
-use super::files;
-use super::verify::{Side, check_time, check_use, may_sign};
+use super::verify::{Side, check_path, check_time};
+use super::{errors, files};
 
 /// A certificate of version 1, not yet verified.
 pub(super) struct Version1<'a> {
@@ -58,12 +56,9 @@ impl<'a> Version1<'a> {
         };
 
         // A renewed CA has the same name and key as the expired one, so try each.
-        let signers = trusted
-            .iter()
-            .filter(|ca| may_sign(ca))
-            .flat_map(files::parse);
+        let signers = trusted.iter().flat_map(files::parse);
         for ca in signers.filter(|ca| self.is_issued_by(ca)) {
-            match check_issuer(&ca, now) {
+            match check_issuer(&self.leaf, &ca, now) {
                 Ok(()) => return Ok(()),
                 Err(reason) => error = reason,
             }
@@ -106,9 +101,13 @@ impl<'a> Version1<'a> {
     }
 }
 
-/// Fails unless the CA may sign for any client `now`.
-fn check_issuer(ca: &X509Certificate<'_>, now: UnixTime) -> Result<(), Error> {
-    check_use(ca, Side::Client, now)?;
+/// Fails unless the CA may sign for this client `now`.
+fn check_issuer(
+    leaf: &X509Certificate<'_>,
+    ca: &X509Certificate<'_>,
+    now: UnixTime,
+) -> Result<(), Error> {
+    check_path(&[leaf, ca], Side::Client, now)?;
 
     // Only webpki evaluates name constraints.
     match ca.name_constraints() {
@@ -135,5 +134,5 @@ fn has_signed(
 
 /// The error for a certificate that may be accepted in version 3.
 fn unsupported() -> Error {
-    CertificateError::Other(OtherError(Arc::new(webpki::Error::UnsupportedCertVersion))).into()
+    errors::from_webpki(webpki::Error::UnsupportedCertVersion)
 }

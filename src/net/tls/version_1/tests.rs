@@ -110,7 +110,7 @@ fn send<A, B>(from: &mut ConnectionCommon<A>, to: &mut ConnectionCommon<B>) -> R
 fn connect(client: &Holder, ca: &Holder, rules: Rules) -> Result<(), String> {
     let provider = Settings::default().provider;
     let trusted = Trusted::of(ca.chain.clone()).unwrap();
-    let clients = ClientVerifier::new(trusted, rules, provider.clone()).unwrap();
+    let clients = ClientVerifier::new(trusted, rules, provider.clone());
     let server_config = ServerConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .unwrap()
