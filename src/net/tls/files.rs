@@ -129,8 +129,10 @@ impl Revoked {
 
     fn parse(file: &[u8]) -> Option<Revoked> {
         let mut lists = Vec::new();
-        if str::from_utf8(file).is_ok() {
-            for list in CertificateRevocationListDer::pem_slice_iter(file) {
+        if let Ok(text) = str::from_utf8(file) {
+            // The parser would skip a list that does not start a line.
+            let text = text.replace("-----BEGIN", "\n-----BEGIN");
+            for list in CertificateRevocationListDer::pem_slice_iter(text.as_bytes()) {
                 lists.extend_from_slice(&list.ok()?);
             }
         } else {
@@ -252,7 +254,8 @@ oMw/EaIU4YWNGoexP7ffp/svLkPSRluW7tbwTt7J8V0VobW7Pkvq9f5Z
         let der = lists.each_ref().map(|list| list.der().to_vec());
         let pem = lists.map(|list| list.pem().expect("text").into_bytes());
 
-        for mut file in [der.concat(), pem.concat()] {
+        let joined = [b"\xef\xbb\xbf", pem[0].trim_ascii_end(), &pem[1]].concat();
+        for mut file in [der.concat(), pem.concat(), joined] {
             file.push(b'\n');
             let revoked = Revoked::parse(&file).expect("two lists");
             assert_eq!(revoked.0, HashSet::from([vec![7], vec![8]]));
