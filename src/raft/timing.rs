@@ -44,6 +44,7 @@ impl Timing {
 /// Connections.
 impl Timing {
     /// The limit for the name lookup and the TCP handshake. It allows for one lost SYN, which is sent again after a second.
+    /// A link that has no connection begins another attempt at least this often.
     pub const TCP_CONNECT: Duration = Duration::from_secs(2);
 
     /// The interval between the probes that keep a link open.

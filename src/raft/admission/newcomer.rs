@@ -62,6 +62,7 @@ use crate::identity::Identity;
 use crate::initial::{InitialFlags, InitialState};
 use crate::peers::link::{Answer, Ask, ask_member};
 use crate::peers::wire::{Connect, Frames, Lane, Wire, send, write_frame};
+use crate::timing::Timing;
 
 /// The shortest and the longest pause between two attempts to reach the other members.
 pub(crate) const MIN_PAUSE: Duration = Duration::from_millis(50);
@@ -73,6 +74,9 @@ pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// A sole founder also waits this long, because it may have lost its data and the other members will then connect. They
 /// try ten times a second, but an attempt that began before this host was up takes two seconds.
 const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(3);
+const _: () = assert!(
+    FOUNDERS_TIMEOUT.as_millis() > Timing::TCP_CONNECT.as_millis() + Timing::RETRY.as_millis()
+);
 
 /// How long a sole founder waits for members on its own machine, whose attempts fail at once. This is the case with the
 /// default flags, so the time allows for several attempts, and for a start within a second.

@@ -16,6 +16,8 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 pub(crate) use kv_api::kvpb::peer_request::Ask;
 pub(crate) use kv_api::kvpb::peer_response::Answer;
 use kv_api::kvpb::{Hello, PeerRequest, PeerResponse, SavedTerm};
@@ -311,8 +313,21 @@ impl LinkTask {
         }
     }
 
+    /// A slow attempt continues beside new ones. It may hang at a host that has vanished, and a member that returns there
+    /// without its data must learn of its cluster quickly.
     async fn dial(&self) -> io::Result<Connection> {
-        let opening = self.connect.open(self.own, self.to, self.lane);
+        let opening = async {
+            let mut attempts = FuturesUnordered::new();
+            loop {
+                attempts.push(self.connect.open(self.own, self.to, self.lane));
+                if let Ok(Some(first)) =
+                    tokio::time::timeout(Timing::TCP_CONNECT, attempts.next()).await
+                {
+                    return first;
+                }
+            }
+        };
+
         let wire = tokio::time::timeout(self.timing.connect(), opening).await??;
         Ok(Connection::new(wire, self.to))
     }

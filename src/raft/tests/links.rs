@@ -460,3 +460,33 @@ async fn member_update_whose_response_is_lost_has_an_unknown_outcome() {
     })
     .await;
 }
+
+/// A sole founder without data waits 3 s for a connection, and then founds a second cluster.
+#[tokio::test(start_paused = true)]
+async fn hanging_dial_does_not_hide_the_cluster_from_a_returning_member() {
+    with_members(3, async |router, _, followers| {
+        let gone = id(&followers[0]);
+        router.set(move |packet| {
+            let fate = if packet.bytes == 0 {
+                Fate::Delay(60 * SECOND)
+            } else {
+                Fate::Reset
+            };
+            packet.touches(gone).then_some(fate)
+        });
+        inject_delay_async(3 * SECOND).await;
+
+        let dials = Arc::new(AtomicU64::new(0));
+        let count = dials.clone();
+        router.set(move |packet| {
+            count.fetch_add(
+                (packet.bytes == 0 && packet.to == gone).into(),
+                Ordering::Relaxed,
+            );
+            None
+        });
+        inject_delay_async(3 * SECOND).await;
+        assert!(dials.load(Ordering::Relaxed) > 0);
+    })
+    .await;
+}
