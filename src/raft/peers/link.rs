@@ -68,15 +68,20 @@ pub(crate) type Introducer = Arc<dyn Fn(u64, Option<&Followed>, &mut PeerRequest
 
 pub(super) type Waiter = oneshot::Sender<Result<Answer, LinkError>>;
 
+/// Returns true if a queued request should still be sent.
+type Condition = Box<dyn Fn() -> bool + Send + Sync>;
+
 struct Request {
     ask: Ask,
     waiter: Option<Waiter>,
+    condition: Option<Condition>,
 }
 
 /// A small request that the receiver answers at once.
 const PROBE: Request = Request {
     ask: Ask::SavedTerm(SavedTerm {}),
     waiter: None,
+    condition: None,
 };
 
 /// Whether requests get through on a link.
@@ -105,9 +110,25 @@ impl Link {
         &self,
         ask: Ask,
     ) -> impl Future<Output = Result<Answer, LinkError>> + Send + use<> {
+        self.ask_if(ask, None)
+    }
+
+    /// Like [`Link::ask`], but the request fails if its `condition` is false when a connection can take it.
+    pub(crate) fn ask_if(
+        &self,
+        ask: Ask,
+        condition: Option<Condition>,
+    ) -> impl Future<Output = Result<Answer, LinkError>> + Send + use<> {
         let (waiter, answer) = oneshot::channel();
         let waiter = Some(waiter);
-        let sent = self.queue.send(Request { ask, waiter }).is_ok();
+        let sent = self
+            .queue
+            .send(Request {
+                ask,
+                waiter,
+                condition,
+            })
+            .is_ok();
         let to = self.to;
         async move {
             answer.await.unwrap_or_else(|_| {
@@ -409,9 +430,18 @@ impl LinkTask {
         Err(silence)
     }
 
-    fn push(&self, connection: &mut Connection, Request { ask, waiter }: Request) {
+    fn push(
+        &self,
+        connection: &mut Connection,
+        Request {
+            ask,
+            waiter,
+            condition,
+        }: Request,
+    ) {
         // A cancelled request would only delay others on a slow network.
-        if waiter.as_ref().is_some_and(Waiter::is_closed) {
+        let is_cancelled = waiter.as_ref().is_some_and(Waiter::is_closed);
+        if is_cancelled || condition.is_some_and(|holds| !holds()) {
             return;
         }
 

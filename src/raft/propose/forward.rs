@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::PAUSE;
 use crate::apply::waiters::Waiters;
 use crate::log::entry::Batch;
-use crate::peers::link::{Answer, Ask, Link, Links};
+use crate::peers::link::{Answer, Ask, Link, LinkError, Links};
 use crate::peers::wire::Lane;
 use crate::role::Role;
 
@@ -57,19 +57,23 @@ impl Forwarder {
             is_refused = self.send(&link, &request, &batch) => is_refused,
             // Lost proposals are requeued when an entry of the new term is applied.
             _ = views.wait_for(|now| now.term > term) => false,
-            () = self.given_up(&batch) => false,
         };
         self.numbers.lock().open.remove(&request.number);
         is_refused
     }
 
-    /// Returns once the leader is out of reach, and no client waits for `batch`. A request that still waits for a connection
-    /// is then never sent.
-    async fn given_up(&self, batch: &Batch) {
-        let mut views = self.role.view.subscribe();
-        while views.wait_for(|view| !view.is_live).await.is_ok() && self.waiters.is_awaited(batch) {
-            tokio::time::sleep(PAUSE).await;
-        }
+    /// A request can wait long for a connection. It is not sent if its clients have given up by then.
+    async fn ask(
+        &self,
+        link: &Link,
+        request: &Forward,
+        batch: &Batch,
+    ) -> Result<Answer, LinkError> {
+        let waiters = self.waiters.clone();
+        let batch = batch.clone();
+        let is_awaited = Box::new(move || waiters.is_awaited(&batch));
+        link.ask_if(Ask::Forward(request.clone()), Some(is_awaited))
+            .await
     }
 
     fn number(&self, term: u64, batch: &Batch) -> Forward {
@@ -89,7 +93,7 @@ impl Forwarder {
     }
 
     async fn send(&self, link: &Link, request: &Forward, batch: &Batch) -> bool {
-        match link.ask(Ask::Forward(request.clone())).await {
+        match self.ask(link, request, batch).await {
             Ok(Answer::Forwarded(done)) => {
                 if done.no_space {
                     self.reject_for_space(batch, request.term);
@@ -113,7 +117,7 @@ impl Forwarder {
     /// The response is ignored. A refusal may come from a restarted leader, which has appended the first copy.
     async fn repeat(&self, link: &Link, request: &Forward, batch: &Batch) {
         while self.waiters.is_awaited(batch) {
-            let answer = link.ask(Ask::Forward(request.clone())).await;
+            let answer = self.ask(link, request, batch).await;
             if answer.err().is_none_or(|error| error.sent) {
                 return;
             }

@@ -490,3 +490,27 @@ async fn hanging_dial_does_not_hide_the_cluster_from_a_returning_member() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn write_is_not_sent_after_its_timeout_while_heartbeats_arrive() {
+    with_members(3, async |router, leader, followers| {
+        let follower = id(&followers[0]);
+        router.set(move |packet| {
+            let fate = if packet.bytes == 0 {
+                Fate::Hang
+            } else {
+                Fate::Reset
+            };
+            (packet.dialer() == follower && packet.lane == Lane::Append).then_some(fate)
+        });
+        let write = followers[0].propose(put("k", "old"), Caller::default());
+        write.await.expect_err("no connection opens");
+        put_at(leader, "k", "new").await;
+
+        inject_delay_async(SECOND).await;
+        router.set(|_| None);
+        inject_delay_async(3 * SECOND).await;
+        assert_eq!(get(leader, "k"), "new");
+    })
+    .await;
+}
