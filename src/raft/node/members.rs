@@ -70,7 +70,9 @@ impl MemberChanges {
                 Err(Error::Api(UNKNOWN)) => unknown = true,
                 // The leader rejects this retry, because an earlier attempt with an unknown outcome has already made
                 // the change.
-                Err(_) if unknown && is_done(node, change).await? => return Ok(()),
+                Err(_) if unknown && is_done(node, change).await => return Ok(()),
+                // That attempt may be in the log, and not committed yet.
+                Err(_) if unknown => return Err(ApiError::Timeout.into()),
                 Err(error) => return Err(error),
             }
 
@@ -269,24 +271,19 @@ pub(super) async fn promote_added(node: Node) {
     }
 }
 
-/// Returns true if the change is already applied. Fails if this member lacks it, and no quorum confirms that.
-async fn is_done(node: &Node, change: &MemberChange) -> Result<bool, Error> {
-    let confirmed = node.read_index().await;
+/// Returns true if the change is already applied. Without a quorum, only this member's state counts.
+async fn is_done(node: &Node, change: &MemberChange) -> bool {
+    let _ = node.read_index().await;
     let machine = node.machine();
     let cluster = &machine.cluster;
-    let is_done = match &change.change {
+    match &change.change {
         Some(Change::Add(_) | Change::Replace(_)) => cluster.member(change.new_id).is_some(),
         Some(Change::Remove(request)) => cluster.is_removed(request.id),
         Some(Change::Promote(request)) => cluster
             .member(request.id)
             .is_some_and(|member| !member.is_learner),
         Some(Change::Update(_) | Change::Begin(_)) | None => false,
-    };
-
-    if !is_done {
-        confirmed?;
     }
-    Ok(is_done)
 }
 
 /// Notifies a member of its removal, because it does not receive that entry. If the request fails, the member learns

@@ -514,3 +514,36 @@ async fn write_is_not_sent_after_its_timeout_while_heartbeats_arrive() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn member_change_that_is_still_in_the_log_is_not_reported_as_rejected() {
+    with_members(3, async |router, leader, followers| {
+        inject_delay_async(6 * SECOND).await;
+        // The entry is delayed. The reset hits the probe of the change's connection, at 1.5 s, and a ping.
+        let follower = id(&followers[0]);
+        let start = tokio::time::Instant::now();
+        router.set(
+            move |packet| match (packet.lane, start.elapsed().as_millis()) {
+                (Lane::Append, ..2500) => Some(Fate::Hang),
+                (Lane::Control, 1000..1600) if packet.touches(follower) => Some(Fate::Reset),
+                _ => None,
+            },
+        );
+
+        let add = MemberChange {
+            change: Some(Change::Add(MemberAddRequest {
+                peer_urls: vec!["http://new:2380".into()],
+                is_learner: true,
+            })),
+            new_id: 77,
+            ..MemberChange::default()
+        };
+        let added = followers[0].change_members(add).await;
+        until("it is added", || leader.cluster().member(77).is_some()).await;
+        assert!(
+            matches!(added, Ok(()) | Err(Error::Api(ApiError::Timeout))),
+            "{added:?}"
+        );
+    })
+    .await;
+}
