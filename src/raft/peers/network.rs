@@ -36,8 +36,7 @@ use crate::log::{Log, decoded_bytes};
 const APPENDS_IN_FLIGHT: usize = 512;
 const APPEND_BYTES_IN_FLIGHT: usize = 8 << 20;
 
-/// The timeout of the ping that precedes a snapshot, and the pause before the next attempt.
-const PING_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause after the ping that precedes a snapshot has failed.
 const PING_PAUSE: Duration = Duration::from_millis(50);
 
 /// Creates openraft's clients.
@@ -247,7 +246,8 @@ impl RaftNetworkV2<Types> for Client {
 
         let send = async {
             // Ping first, so that a member that is down does not pause log purging.
-            let ping = link.ask_within(Ask::Ping(Ping {}), PING_TIMEOUT);
+            let timeout = network.links.timing.connect() + network.links.timing.silence();
+            let ping = link.ask_within(Ask::Ping(Ping {}), timeout);
             if ping.await.is_err() {
                 tokio::time::sleep(PING_PAUSE).await;
                 // openraft continues after the index of `snapshot`, which may be purged when the member returns. After
@@ -256,7 +256,7 @@ impl RaftNetworkV2<Types> for Client {
                     action: RPCTypes::InstallSnapshot,
                     id: network.log.member_id(),
                     target: to,
-                    timeout: PING_TIMEOUT,
+                    timeout,
                 }));
             }
 

@@ -547,3 +547,26 @@ async fn member_change_that_is_still_in_the_log_is_not_reported_as_rejected() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_arrives_although_a_connection_takes_over_five_seconds() {
+    let short_log = |options: &mut Options| {
+        options.snapshot_count = 5;
+        options.snapshot_catchup_entries = 1;
+    };
+    with_options(3, short_log, async |router, leader, followers| {
+        let follower = id(&followers[0]);
+        router.set(move |packet| packet.touches(follower).then_some(Fate::Reset));
+        put_at(leader, "missed", "v").await;
+        let (index, _) = leader.log_bounds();
+        while leader.log_bounds().1 <= index {
+            put_at(leader, "k", "v").await;
+            inject_delay_async(SECOND / 20).await;
+        }
+
+        router.set(|packet| (packet.bytes == 0).then_some(Fate::Delay(SECOND * 51 / 10)));
+        inject_delay_async(60 * SECOND).await;
+        assert_eq!(get(&followers[0], "missed"), "v");
+    })
+    .await;
+}
