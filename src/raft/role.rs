@@ -17,6 +17,7 @@ pub struct Leadership {
     /// True if this member is that leader.
     pub leads: bool,
     /// True if the leader was in contact within the election timeout: with this member, or with a quorum if it `leads`.
+    /// The acknowledgements of a quorum get one more round trip.
     pub is_live: bool,
     /// True if this member is the live leader, has applied the entries from before it became that, and times the leases.
     pub is_established: bool,

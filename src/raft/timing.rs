@@ -207,10 +207,10 @@ impl Timing {
         // The more work a replacement repeats, the later it comes.
         assert!(self.append_silence() >= self.silence());
         assert!(self.separate_silence() > self.append_silence());
-        // One silent connection is replaced before a member reports it.
+        // One silent connection for pings breaks no link, and one for entries fails no health check.
         assert!(self.broken() > self.silence());
         assert!(self.blocked() > self.append_silence() + Timing::CHECK);
-        // A forwarded write is sent again, or else discarded, before it times out.
+        // The connection of a forwarded write is replaced, or else closed, before the write times out.
         assert!(self.abandon() > self.append_silence());
         assert!(self.request() > self.abandon());
         // A follower gets the leader's refusal before it gives up.
