@@ -16,7 +16,7 @@ DIST    ?= target/packages
 ARCHS   ?= amd64 arm64
 FORMATS ?= tar deb rpm oci
 
-SCRIPTS = .cargo/static-if-possible .ci/run packaging/generate packaging/release/compile tests/run \
+SCRIPTS = .cargo/clean-environment .cargo/static-if-possible .ci/run packaging/generate packaging/release/compile tests/run \
 	$(shell find packaging src tests -name node_modules -prune -o \( -name '*.sh' -o -name '*.bash' \) -print)
 
 .PHONY: help build run install uninstall dist generate docs format check

@@ -24,8 +24,7 @@ class Stage:
     def __init__(self, minio=None):
         self.top = Path(tempfile.mkdtemp(prefix="kv-archive-"))
         self.ports, self.members, self.processes = Ports(), [], []
-        self.env = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
-        self.env |= {"TMPDIR": str(self.top), "ETCDCTL_COMMAND_TIMEOUT": "60s"}
+        self.env = os.environ | {"TMPDIR": str(self.top), "ETCDCTL_COMMAND_TIMEOUT": "60s"}
         self.objects, self.minio = self.top / "store", minio
         self.url = str(self.objects)
         (self.top / "archiver.log").touch()

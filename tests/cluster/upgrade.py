@@ -231,8 +231,6 @@ def migrate_and_checkpoint(members, previous, current):
 
 
 def main(previous, current):
-    for name in [name for name in os.environ if name.startswith("ETCD")]:
-        del os.environ[name]
     with tempfile.TemporaryDirectory() as directory:
         members = [Server(Path(directory), f"m{number + 1}") for number in range(7)]
         try:

@@ -4,6 +4,7 @@ import base64
 import json
 import os
 import random
+import re
 import socket
 import subprocess
 import time
@@ -18,6 +19,17 @@ ISOLATED = ["unshare", "-rn", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 # Gives kv several threads for clients, as on a real server. etcd ignores the variable.
 THREADS = {"ETCD_THREADS": os.environ.get("THREADS", "3")}
+
+
+def clean_environment():
+    """Removes the variables that kv reads from this process, so that no child inherits them."""
+    lines = Path(__file__).with_name("variables.txt").read_text().splitlines()
+    names = re.compile("|".join(line for line in lines if not line.startswith("#")))
+    for name in list(filter(names.fullmatch, os.environ)):
+        del os.environ[name]
+
+
+clean_environment()
 
 
 def scaled(size):

@@ -28,7 +28,6 @@ pub fn run(line: &str, terminal: bool) -> Output {
         .env("PATH", format!("{}:{path}", programs.display()))
         .env("TERM", "xterm")
         .env("SHELL", "/bin/sh")
-        .env_remove("NO_COLOR")
         .stdin(Stdio::null())
         .output()
         .expect("a shell")
