@@ -1,5 +1,5 @@
-//! Runs the commands in the start pages and the guides, and compares their output. Each page gets its own network
-//! namespace, where all ports are free.
+//! Runs the commands in the start pages and the guides, and checks their output and exit codes. Each page gets its own
+//! network namespace, where all ports are free.
 
 use std::fmt::Write;
 use std::fs;
@@ -31,10 +31,15 @@ fn matches_pattern(shown: &str, wanted: &str) -> bool {
     }
 }
 
+/// Prints a line for each command that fails, unless the page tests its exit code, as with `until` or `||`.
+/// `wait $!` only returns the signal with which the page has stopped a program.
+const REPORT_FAILURES: &str = r#"trap 'code=$?; [[ $BASH_COMMAND == "wait \$!" ]] || echo "FAILED with exit code $code"' ERR"#;
+
 /// Builds a script that prints and then runs each command of a page. A line that starts with `> ` continues the
 /// command.
 fn script(before: &str, lines: &[&str]) -> String {
-    let mut script = format!("PATH=$PATH:/usr/sbin:/sbin ip link set lo up\n{before}\n");
+    let mut script =
+        format!("PATH=$PATH:/usr/sbin:/sbin ip link set lo up\n{before}\n{REPORT_FAILURES}\n");
     let mut lines = lines.iter().peekable();
     while let Some(line) = lines.next() {
         let Some(command) = line.strip_prefix("$ ") else {
@@ -78,7 +83,7 @@ fn run_guide(name: &str) {
 }
 
 /// Runs `before` and the commands of a page in their own directory and network namespace, for at most ten minutes, and
-/// compares the output.
+/// compares the output. No command may fail.
 pub(super) fn run_page(page: &str, before: &str) {
     let typed = typed(page);
     assert!(typed.len() > 5, "{typed:?}");
@@ -106,6 +111,7 @@ pub(super) fn run_page(page: &str, before: &str) {
         .output()
         .expect("timeout");
     let shown = String::from_utf8_lossy(&output.stdout);
+    let has_failed = shown.contains("FAILED with exit code");
     let shown: Vec<&str> = shown.lines().filter(|line| !line.is_empty()).collect();
     let all = shown.len() == typed.len();
     let differs = typed
@@ -113,7 +119,7 @@ pub(super) fn run_page(page: &str, before: &str) {
         .zip(&shown)
         .position(|(wanted, shown)| !matches_pattern(shown, wanted));
     assert!(
-        all && differs.is_none(),
+        all && differs.is_none() && !has_failed,
         "line {differs:?}\n{}\n{}",
         shown.join("\n"),
         String::from_utf8_lossy(&output.stderr)
@@ -145,6 +151,20 @@ fn first_keys_page_works() {
 #[ignore = "full set: needs user namespaces"]
 fn backup_guide_works() {
     run_guide("backup.md");
+}
+
+#[test]
+#[ignore = "full set: needs user namespaces"]
+#[should_panic(expected = "FAILED with exit code")]
+fn page_fails_if_a_command_fails_without_output() {
+    let page = "
+    $ echo before
+    before
+    $ kv utl snapshot restore backup.db --no-such-flag 2>restore.log; echo between
+    between
+    $ echo after
+    after";
+    run_page(page, "");
 }
 
 /// Runs a guide in which `etcd` and `etcdutl` are the real programs.
