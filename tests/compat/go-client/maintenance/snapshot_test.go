@@ -65,8 +65,8 @@ func TestSnapshotOfTheClient(t *testing.T) {
 	Equal(t, "digest", content[len(content)-32:], digest[:])
 }
 
-// Only the real tool knows whether a file is a real etcd database: KV_UTL names an etcdutl.
-func TestSnapshotIsRestoredByTheRealTool(t *testing.T) {
+// KV_UTL names the etcdutl of the server under test. The suite migration restores kv's snapshots with the real one.
+func TestSnapshotIsRestoredByTheServersOwnTool(t *testing.T) {
 	t.Parallel()
 	tool := os.Getenv("KV_UTL")
 	if tool == "" {
