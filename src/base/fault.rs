@@ -57,7 +57,7 @@ pub enum Fault {
     /// resource, or raises its limit.
     #[error("{}", .0.text)]
     NoResource(Reason),
-    /// The log, the storage engine or a task has stopped, usually after another fault. The operator looks for that
+    /// The log, the tables or a task has stopped, usually after another fault. The operator looks for that
     /// fault in the server's log, and restarts the member.
     #[error("{0}")]
     Stopped(String),

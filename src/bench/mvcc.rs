@@ -21,7 +21,7 @@ use super::txn::put;
 /// Bytes of values that the benchmarked MVCC store caches in memory.
 const CACHE_BYTES: usize = 64 << 20;
 
-/// Measure the storage engine, without a server
+/// Measure the store, without a server
 #[derive(Args)]
 pub(crate) struct Mvcc {
     /// Flush to disk at this interval

@@ -23,7 +23,7 @@ use super::{DATABASE, ambiguity, database, wal};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Bytes of disk space that even an empty member needs, for its first log segments and its storage engine.
+/// Bytes of disk space that even an empty member needs, for its first log segments and its tables.
 const BASE_BYTES: u64 = 16 << 20;
 
 #[derive(Clone, Copy, Debug)]

@@ -142,7 +142,7 @@ table! {
     WAL_FSYNC: Histogram = histogram("etcd_disk_wal_fsync_duration_seconds", "Time to make log records durable", DISK);
     WAL_WRITE: Histogram = histogram("etcd_disk_wal_write_duration_seconds", "Time to write log records", DISK);
     WAL_WRITE_BYTES: IntGauge = gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the log");
-    BACKEND_COMMIT: Histogram = histogram("etcd_disk_backend_commit_duration_seconds", "Time to commit a batch to the storage engine", DISK);
+    BACKEND_COMMIT: Histogram = histogram("etcd_disk_backend_commit_duration_seconds", "Time to commit a batch to the tables", DISK);
     BACKEND_DEFRAG: Histogram = histogram("etcd_disk_backend_defrag_duration_seconds", "Duration of a defragmentation", DEFRAG);
     DEFRAG_BLOCKING: Histogram = histogram("etcd_disk_backend_defrag_blocking_duration_seconds", "Always empty: a defragmentation blocks no requests", DISK);
     BACKEND_SNAPSHOT: Histogram = histogram("etcd_disk_backend_snapshot_duration_seconds", "Time to stream the database", BACKUP);

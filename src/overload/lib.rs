@@ -11,7 +11,7 @@
 //! |---|---|---|
 //! | a thread that serves connections | `turns.rs` | the time of a poll |
 //! | blocking threads | [`Workers`] | the time of a job |
-//! | memory | `budget.rs` | bytes |
+//! | memory | `budget/` | bytes |
 //! | the log | the proposer, in `kv_raft` | its part of an entry |
 //! | older events | the watch hub, in `kv_server` | the events that are read |
 

@@ -1,6 +1,6 @@
 //! Measures the data of the process, and shrinks the caches while memory is short.
 //!
-//! The index, leases, the storage engine and the buffers of connections are not charged to the budget. Their size is the
+//! The index, leases, the tables and the buffers of connections are not charged to the budget. Their size is the
 //! resident memory minus all charges. Memory that is reserved for an expiry counts as data. Memory that the next flush
 //! frees does not, so that a burst of writes causes no rejections.
 

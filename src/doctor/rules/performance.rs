@@ -64,7 +64,7 @@ pub(crate) fn slow_storage(cluster: &Cluster) -> Vec<Finding> {
         cluster,
         "etcd_disk_backend_commit_duration_seconds",
         0.256,
-        "the storage engine writes slowly",
+        "the tables are written slowly",
         "Find out what else uses the disk:  iostat -x 1",
     )
 }

@@ -252,7 +252,7 @@ impl Applier {
     /// Publishes the state that can be read without the lock. The caller holds the write lock, so a thread that has
     /// seen a change in `machine` also sees it in the published state.
     ///
-    /// The order matters. Permissions are published before the events (`extend_history`), because the watch hub checks
+    /// The order matters. Permissions are published before the events (`extend`), because the watch hub checks
     /// permissions after it has read events. `applied` comes last, because a thread that waits for it then reads the
     /// rest.
     pub(crate) fn publish<T>(

@@ -37,7 +37,7 @@ pub fn holds_within(limit: Duration, condition: impl Fn() -> bool) -> bool {
 }
 
 /// Blocks the thread until `condition` holds. Panics with `what` after 5 minutes: on a busy machine, the tests of the
-/// storage engines are slow.
+/// tables are slow.
 #[track_caller]
 pub fn block_until(what: &str, condition: impl Fn() -> bool) {
     let holds = holds_within(Duration::from_secs(300), condition);

@@ -178,7 +178,7 @@ pub(crate) async fn txn(call: &mut Call, request: TxnRequest) -> Result<TxnRespo
 }
 
 /// Compacts the history. If the request sets `physical`, responds only when the old revisions are deleted from the
-/// storage engine.
+/// tables.
 pub(crate) async fn compact(
     call: &mut Call,
     mut request: CompactionRequest,

@@ -143,7 +143,7 @@ async fn watched(node: &DataService) -> (HubTask, Responses) {
     (task, stream)
 }
 
-/// Puts keys that have their names as values, and flushes them to the storage engine.
+/// Puts keys that have their names as values, and flushes them to the tables.
 async fn put_names(node: &DataService, keys: usize) {
     let mut puts = (0..keys).map(|key| {
         let put = Command::Put(PutRequest {

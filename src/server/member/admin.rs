@@ -99,7 +99,7 @@ impl Admin {
         }
     }
 
-    /// Runs `work`, which waits for the storage engine, on a blocking thread.
+    /// Runs `work`, which waits for the tables, on a blocking thread.
     async fn wait_for_engine(
         &self,
         client: &Arc<Account>,
@@ -109,7 +109,7 @@ impl Admin {
         Ok(self.engine_waits.run(client, move || work(&tables)).await?)
     }
 
-    /// Waits until the records that the compaction at `revision` removes are deleted from the storage engine.
+    /// Waits until the records that the compaction at `revision` removes are deleted from the tables.
     pub(crate) async fn wait_for_compaction(
         &self,
         client: &Arc<Account>,

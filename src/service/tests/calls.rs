@@ -1,4 +1,4 @@
-//! Proposals and reads on one member: their order, their limits, and a slow storage engine.
+//! Proposals and reads on one member: their order, their limits, and slow tables.
 
 use kv_runtime::testing::manual_clock::ManualClock;
 

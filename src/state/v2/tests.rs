@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::*;
 
-/// A store with its storage engine, and a clock that the test controls.
+/// A store with its tables, and a clock that the test controls.
 struct World {
     tree: Tree,
     engine: Memory,
