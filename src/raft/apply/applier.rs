@@ -171,7 +171,7 @@ impl Applier {
 
             if state.tables.has_ended() {
                 // Nothing is lost, because the entries are in the log. A failure of the tables was already logged.
-                return Err(Fault::Stopped("the storage engine is closed".into()));
+                return Err(Fault::Stopped("the tables are closed".into()));
             }
         }
         Ok(())

@@ -373,7 +373,7 @@ impl Tables {
 
     fn stop(&self) {
         let shared = &self.shared;
-        shared.end(Fault::Stopped("the storage engine is closed".into()));
+        shared.end(Fault::Stopped("the tables are closed".into()));
         // If the thread has panicked, the panic hook has reported that.
         shared.worker.finish(|| {}).ok();
         shared.files.lock().take();

@@ -337,7 +337,7 @@ fn closing_flushes_and_later_calls_are_refused() {
     tables.write(put(2, "two"), 2);
     assert_eq!(
         tables.flush().unwrap_err().to_string(),
-        "the storage engine is closed"
+        "the tables are closed"
     );
 }
 
