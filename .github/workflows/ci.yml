@@ -110,6 +110,15 @@ jobs:
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: make test-compat SUITE="${{ matrix.suite }}"
 
+  other-systems:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+      - uses: mamba-org/setup-micromamba@v2
+        with: {micromamba-version: 2.9.0-0}
+      - run: make test-packaging SUITE="macos musl"
+
   advisories:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
