@@ -222,7 +222,10 @@ def performance(results, figures):
 
     yield "## Where etcd wins"
     lost = [row for row in rows.compared(results) if row.etcd_wins(results)]
-    yield from comparison(results, lost) if lost else ["etcd has won no measure."]
+    yield from comparison(results, lost) if lost else ["etcd has won no measure of this page."]
+    yield paragraph("""
+        etcd also accepts writes again seconds earlier after three [network faults](reference/network-faults.md). In one, a firewall blocks
+        the leader's peer port. In two, large packets vanish at the leader while all members, or only the followers, get large writes.""")
 
     yield "## On loopback, without TLS"
     yield paragraph("""
