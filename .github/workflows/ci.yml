@@ -97,7 +97,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: [applications, kubernetes, migration]
+        suite: [upstream, applications, kubernetes, migration]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-go@v6
