@@ -226,6 +226,11 @@ def performance(results, figures):
     yield paragraph("""
         etcd also accepts writes again seconds earlier after three [network faults](reference/network-faults.md). In one, a firewall blocks
         the leader's peer port. In two, large packets vanish at the leader while all members, or only the followers, get large writes.""")
+    yield paragraph("""
+        etcd is faster if many watches on one stream replay a long history. In a trial that `make bench` does not repeat, 50,000 keys of
+        200 bytes were written twice, in scattered order. One Go client then watched 300 prefixes of 100 keys each, from revision 1.
+        kv at commit 3389d426 needed 2 s, and etcd 0.6 to 1.1 s. kv limits the queue of a stream to about 1 MiB, and reads the history
+        again for the watches whose events did not fit.""")
 
     yield "## On loopback, without TLS"
     yield paragraph("""
