@@ -224,8 +224,9 @@ def performance(results, figures):
     lost = [row for row in rows.compared(results) if row.etcd_wins(results)]
     yield from comparison(results, lost) if lost else ["etcd has won no measure of this page."]
     yield paragraph("""
-        etcd also accepts writes again seconds earlier after three [network faults](reference/network-faults.md). In one, a firewall blocks
-        the leader's peer port. In two, large packets vanish at the leader while all members, or only the followers, get large writes.""")
+        etcd also accepts writes again seconds earlier after five [network faults](reference/network-faults.md). In two, a firewall blocks
+        a leader's peer port. In two, large packets vanish at the leader while all members, or only the followers, get large writes. In one,
+        a follower restarts while reverse lookups are slow. With a round trip above the election timeout, only etcd keeps working.""")
     yield paragraph("""
         etcd is faster if many watches on one stream replay a long history. In a trial that `make bench` does not repeat, 50,000 keys of
         200 bytes were written twice, in scattered order. One Go client then watched 300 prefixes of 100 keys each, from revision 1.
