@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::harness::process::peak;
 use crate::harness::v2::{ask, poll, send};
-use crate::harness::{Server, TempDir, binary};
+use crate::harness::{LONG_REQUESTS, Server, TempDir, binary};
 
 /// Starts a member that finds its peers through a discovery service.
 fn spawn_with_discovery(dir: &Path, number: usize, flags: &[String]) -> Server {
@@ -227,7 +227,7 @@ fn large_forms_use_bounded_memory() {
 #[ignore = "full set: slow"]
 fn new_keys_are_rejected_before_their_deletion_exceeds_the_memory_limit() {
     let dir = TempDir::new("v2-paths");
-    let server = Server::start(dir.path(), &["--memory-limit=256MiB"]);
+    let server = Server::start(dir.path(), &["--memory-limit=256MiB", LONG_REQUESTS]);
     let path = "a".repeat(10_000) + &"/a".repeat(96);
     let put = |number: usize| ask(&server, &format!("PUT /v2/keys/d/{number}{path}"), "");
     let mut answers = (0..500).map(put);
