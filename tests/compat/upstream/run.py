@@ -23,8 +23,8 @@ from launcher import ISOLATED, THREADS, log_tail, run
 
 MODULE = "go.etcd.io/etcd/tests/v3"
 PACKAGES = ["common", "e2e"]
-# These tests measure delays, so no other test runs beside them.
-ALONE = "e2e/TestWatchDelay*"
+# These tests measure delays, or need all processors to end in time. So no other test runs beside them.
+ALONE = ("e2e/TestWatchDelay", "e2e/TestCtlV3AuthCertCNWithWithConcurrentOperation")
 # With E2E_TEST_MINIMAL, `common` uses one member without TLS and three with TLS, and leaves out the cluster with automatic TLS.
 ENVIRONMENT = {"PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin", "E2E_TEST_MINIMAL": "true"} | THREADS
 
@@ -85,8 +85,8 @@ def main():
     source = Path(run("go", "list", "-m", "-f", "{{.Dir}}", MODULE, cwd=HERE).strip())
     run_test = partial(outcome, programs, source, out)
     with ThreadPoolExecutor(int(os.environ.get("JOBS") or 4)) as threads:
-        counts = Counter(threads.map(run_test, [test for test in tests if not fnmatch(test, ALONE)]))
-    counts.update(run_test(test) for test in tests if fnmatch(test, ALONE))
+        counts = Counter(threads.map(run_test, [test for test in tests if not test.startswith(ALONE)]))
+    counts.update(run_test(test) for test in tests if test.startswith(ALONE))
 
     print(f"upstream: {counts['PASS']} passed, {counts['FAIL']} failed, {counts['SKIP']} skipped themselves, {len(left_out)} left out")
     sys.exit(counts["FAIL"] > 0 or counts["PASS"] == 0)
