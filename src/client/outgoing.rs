@@ -5,7 +5,7 @@
 //! followed its headers, and the writes of other calls share the packet.
 
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
@@ -13,6 +13,10 @@ use kv_net::packet::Packet;
 use kv_net::tls::Cause;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Notify, oneshot};
+
+/// A connection yields after reading this many bytes, so that its calls take what has arrived. Until then, the proxy
+/// cannot charge a response to its budget.
+const YIELD_BYTES: usize = 64 << 10;
 
 /// Wraps the socket of an HTTP/2 connection, and buffers its writes. In every poll, the connection must read before it
 /// writes.
@@ -22,6 +26,7 @@ pub(crate) struct Outgoing<IO> {
     /// True if the connection has been polled once since the first write was buffered. The next poll sends the buffered
     /// writes.
     is_due: bool,
+    bytes_since_yield: usize,
     /// Notified when the server's first bytes arrive.
     greeted: Option<oneshot::Sender<()>>,
     /// Notified whenever bytes arrive.
@@ -38,6 +43,7 @@ impl<IO> Outgoing<IO> {
             io,
             packet: Packet::new(),
             is_due: false,
+            bytes_since_yield: 0,
             received: Arc::default(),
             tls_failure: Arc::default(),
             greeted: Some(greeted),
@@ -95,6 +101,12 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Outgoing<IO> {
             cx.waker().wake_by_ref();
         }
 
+        if self.bytes_since_yield >= YIELD_BYTES {
+            self.bytes_since_yield = 0;
+            // With `wake_by_ref`, the connection would run dozens of times before the next turn of the calls.
+            ready!(pin!(tokio::task::yield_now()).poll(cx));
+        }
+
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.io).poll_read(cx, buffer);
         if let Poll::Ready(Err(error)) = &read
@@ -104,6 +116,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Outgoing<IO> {
         }
 
         if buffer.filled().len() > before {
+            self.bytes_since_yield += buffer.filled().len() - before;
             self.received.notify_one();
             if let Some(greeted) = self.greeted.take() {
                 let _ = greeted.send(());
@@ -166,6 +179,22 @@ mod tests {
         let ((), read) = tokio::join!(writing, far.read_to_end(&mut all));
         read.expect("all of it");
         assert!(all == sent, "{} bytes of {}", all.len(), sent.len());
+    }
+
+    #[tokio::test]
+    async fn reading_does_not_outrun_calls_that_take_turns() {
+        const TURNS: usize = 20;
+        let responses = tokio::io::repeat(7).take((TURNS * YIELD_BYTES) as u64);
+        let (mut stream, _) = Outgoing::new(tokio::io::join(responses, tokio::io::sink()));
+        let connection =
+            tokio::spawn(async move { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await });
+
+        let mut turns = 0;
+        while !connection.is_finished() {
+            tokio::task::yield_now().await;
+            turns += 1;
+        }
+        assert!(turns >= TURNS, "{turns} turns");
     }
 
     #[tokio::test]
