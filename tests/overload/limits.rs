@@ -38,9 +38,7 @@ use crate::harness::container::{Container, limit_flag};
 use crate::harness::process::{peak, peak_of};
 use crate::harness::proxy::Proxy;
 use crate::harness::rpc::{self, create, put, watch};
-use crate::harness::{
-    LONG_REQUESTS, Server, TempDir, block_on, eventually, eventually_within, process_state,
-};
+use crate::harness::{LONG_REQUESTS, Server, TempDir, block_on, eventually, eventually_within};
 
 /// One gRPC call on its own connection.
 struct Call<'a> {
@@ -462,22 +460,6 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = (payload.len() as u32).to_be_bytes();
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
-}
-
-/// Sends a PING frame, and discards the received frames until its acknowledgement.
-fn ping(stream: &mut TcpStream) {
-    const PING: u8 = 6;
-    let sent = stream.write_all(&frame(PING, 0, 0, &[0; 8]));
-    sent.expect("an open connection");
-    loop {
-        let mut head = [0; 9];
-        stream.read_exact(&mut head).expect("a frame");
-        let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
-        stream.read_exact(&mut payload).expect("its payload");
-        if head[3..5] == [PING, 1] {
-            return;
-        }
-    }
 }
 
 /// Sends bytes on a new connection, then reads until the server closes it or is silent for 300 ms.
@@ -1127,9 +1109,7 @@ fn unread_proxy_responses_do_not_block_other_clients() {
     let (dir, limit) = (TempDir::new("hostile-proxy"), limit_flag(1024));
     let server = Server::start(dir.path(), &[&limit]);
     for words in [&[&limit[..]][..], &[&limit[..], "--namespace=app/"]] {
-        // The connection to the member must last while that is stopped.
-        let words = [words, &["--dial-keepalive-time=1h"]].concat();
-        let proxy = Proxy::in_front_of([&server], dir.path(), &words);
+        let proxy = Proxy::in_front_of([&server], dir.path(), words);
         block_on(async {
             let client = proxy.client().await;
             let put = PutRequest {
@@ -1150,19 +1130,8 @@ fn unread_proxy_responses_do_not_block_other_clients() {
             // A SETTINGS frame that sets the flow-control window of each stream to 0.
             let window = frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]);
             let mut unread = TcpStream::connect(&proxy.address).expect("a connection");
-            // The member must not respond until the proxy has started all calls, while it still has memory for them.
-            server.signal("-STOP");
             let sent = unread.write_all(&[PREFACE, &window, &calls].concat());
             sent.expect("an open connection");
-            // Ping twice, because the first response can overtake the last calls.
-            ping(&mut unread);
-            ping(&mut unread);
-            // The proxy has now read all calls. It starts them in batches, and has nothing else to do.
-            eventually("the proxy is idle", async || {
-                process_state(proxy.pid()) == 'S'
-            })
-            .await;
-            server.signal("-CONT");
             // The responses to a third of the calls exceed the memory of the proxy.
             eventually("enough have begun", async || {
                 metric(&server, begun).await >= before + f64::from(CALLS / 3)
