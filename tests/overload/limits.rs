@@ -1101,13 +1101,14 @@ fn long_lived_calls_through_a_proxy_do_not_block_other_clients() {
     });
 }
 
-/// Requests more data than fits into the window of the proxy's connection to the member, and reads none of it.
+/// Requests almost three times the proxy's container at once, and reads none of it.
 #[test]
 #[ignore = "full set: slow"]
 fn unread_proxy_responses_do_not_block_other_clients() {
-    const CALLS: u32 = 10_000;
-    let (dir, limit) = (TempDir::new("hostile-proxy"), limit_flag(1024));
-    let server = Server::start(dir.path(), &[&limit]);
+    const CALLS: u32 = 3000;
+    let dir = TempDir::new("hostile-proxy");
+    let server = Server::start(dir.path(), &[&limit_flag(1024)]);
+    let limit = limit_flag(256);
     for words in [&[&limit[..]][..], &[&limit[..], "--namespace=app/"]] {
         let proxy = Proxy::in_front_of([&server], dir.path(), words);
         block_on(async {
@@ -1147,8 +1148,10 @@ fn unread_proxy_responses_do_not_block_other_clients() {
                 let read = tokio::time::timeout(limit, client.kv().range(range.clone())).await;
                 assert_eq!(read.expect("in time").expect("an answer").count, 1);
             }
-            let peak = peak_of(proxy.pid()).max(peak(&server)) >> 20;
-            assert!(peak < 1024, "{peak} MiB");
+            let proxy_peak = peak_of(proxy.pid()) >> 20;
+            assert!(proxy_peak < 256, "the proxy took {proxy_peak} MiB");
+            let member_peak = peak(&server) >> 20;
+            assert!(member_peak < 1024, "the member took {member_peak} MiB");
         });
     }
 }
