@@ -1,10 +1,12 @@
 """Process groups and background steps for replay.py."""
+import contextlib
 import http.client
 import os
 import re
 import signal
 import socket
 import threading
+from pathlib import Path
 
 from launcher import launch
 
@@ -16,6 +18,16 @@ def launch_group(words, log=None, **options):
     process = launch(words, log, start_new_session=True, **options)
     STARTED.append(process)
     return process
+
+
+def is_busy(groups):
+    """Returns true if a thread in these process groups runs, or waits for a processor or the disk."""
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError):
+            threads = Path("/proc", pid, "task").iterdir() if os.getpgid(int(pid)) in groups else []
+            if any(re.search(rb"\) [RD] ", (thread / "stat").read_bytes()) for thread in threads):
+                return True
+    return False
 
 
 def abort(signum, _frame):
