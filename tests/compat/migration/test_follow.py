@@ -91,6 +91,8 @@ class ApiServer:
     def get(self, path):
         response = self.send("GET", path)
         text = response.read().decode()
+        # The API server would close an idle connection after 90 s, and the next request would fail.
+        self.local.connection.close()
         assert response.status == 200, text
         return text
 
