@@ -90,7 +90,14 @@ impl CheckpointConfig {
         let Some(mut reader) = reader else {
             return Ok(None);
         };
-        Loaded::read(&mut || reader.block(), tables).map(Some)
+
+        let loaded = Loaded::read(&mut || reader.block(), tables)?;
+        if loaded.is_none() {
+            info!(
+                "the index checkpoint is older than the last compaction; reading all records instead"
+            );
+        }
+        Ok(loaded)
     }
 }
 
@@ -159,7 +166,11 @@ impl Checkpointer {
 
     /// Writes a final checkpoint if it speeds up the next start enough. Applying must have stopped.
     pub(crate) fn close(&self) {
-        let is_due = self.is_outdated(&self.machine().read().store, ALL_PER_NEW_AT_SHUTDOWN);
+        let is_due = {
+            let store = &self.machine().read().store;
+            store.waits_for_checkpoint() || self.is_outdated(store, ALL_PER_NEW_AT_SHUTDOWN)
+        };
+
         // Without a checkpoint, a damaged block would prevent the next start.
         if is_due || self.state.tables.damage().is_some() {
             self.write_or_warn(false);

@@ -223,8 +223,12 @@ pub(crate) type Blocks<'a> = dyn FnMut() -> tables::Result<Option<Vec<u8>>> + 'a
 impl Loaded {
     /// Reads a checkpoint of the store that has these tables.
     ///
+    /// Returns `None` if it is older than the last compaction, which may have deleted records that a restore needs. A
+    /// member replaces its checkpoint before that, but a copy of its files can have the old one. The tables do not show
+    /// whether an unfinished compaction has deleted any.
+    ///
     /// Blocks that are not in the order in which [`Checkpoint`] writes them are damage.
-    pub fn read(blocks: &mut Blocks<'_>, view: &dyn View) -> tables::Result<Loaded> {
+    pub fn read(blocks: &mut Blocks<'_>, view: &dyn View) -> tables::Result<Option<Loaded>> {
         let compacted = Compactor::restore(view)?.compacted;
         let mut reading = Reading::default();
         while let Some(block) = blocks()? {
@@ -232,18 +236,21 @@ impl Loaded {
             if reading.block(&block).is_none() {
                 return Err(damaged(format!("block {number} does not decode")));
             }
+            if reading.revision < compacted {
+                return Ok(None);
+            }
             reading.blocks += 1;
         }
         if !reading.ended {
             return Err(damaged("it has no end".into()));
         }
 
-        Ok(Loaded {
+        Ok(Some(Loaded {
             revision: reading.revision,
             index: reading.index.finish(compacted),
             records: reading.versions,
             leases: reading.leases,
-        })
+        }))
     }
 
     /// The newest revision in the checkpoint.

@@ -34,7 +34,7 @@ fn restore(tables: &Memory, blocks: Option<&Blocks>) -> Machine {
     let mut blocks = blocks.map(|blocks| blocks.iter().cloned());
     let loaded = blocks
         .as_mut()
-        .map(|blocks| Loaded::read(&mut || Ok(blocks.next()), tables).expect("sound"));
+        .and_then(|blocks| Loaded::read(&mut || Ok(blocks.next()), tables).expect("sound"));
     Machine::restore_from(loaded, tables, &Options::default()).expect("sound tables")
 }
 
@@ -374,6 +374,30 @@ fn tombstone_is_reclaimed_after_the_versions_it_deletes() {
     assert_eq!(pairs(&run.tables, Table::Revisions).len(), 1);
 }
 
+/// A copy of a running member can have the checkpoint from before a compaction, and the tables from any later moment.
+#[test]
+fn old_checkpoint_revives_no_deleted_key_at_any_stage_of_a_compaction() {
+    let mut run = Run::new(1, 1);
+    run.apply(Command::Put(PutRequest::new("gone/old", "")));
+    run.publish();
+    let old = run.published.clone();
+
+    run.put_and_delete(3);
+    run.put_permanent_key();
+    run.put_permanent_key();
+    run.compact_all();
+    run.publish();
+
+    while run.machine.store.is_reclaiming() {
+        let (batch, _) = run.machine.store.compact_at_most(1);
+        run.tables.commit(&batch);
+        assert_eq!(restore(&run.tables, old.as_ref()).store.live_keys(), 1);
+
+        let current = restore(&run.tables, run.published.as_ref());
+        assert!(current.store.last_checkpoint().is_some());
+    }
+}
+
 /// A backup that has read a record must also find the later tombstone of its key.
 #[test]
 fn tombstones_are_kept_while_a_reader_pins_all_records() {
@@ -447,12 +471,10 @@ fn example(versions: usize) -> (Memory, Blocks) {
     (run.tables, run.published.expect("published"))
 }
 
-fn read(blocks: &Blocks, tables: &Memory) -> Result<i64, String> {
+fn read(blocks: &Blocks, tables: &Memory) -> Result<(), String> {
     let mut blocks = blocks.iter().cloned();
     let loaded = Loaded::read(&mut || Ok(blocks.next()), tables);
-    loaded
-        .map(|loaded| loaded.revision())
-        .map_err(|error| error.to_string())
+    loaded.map(drop).map_err(|error| error.to_string())
 }
 
 #[test]

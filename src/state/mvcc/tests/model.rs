@@ -491,7 +491,7 @@ impl Member {
         self.pins.clear();
         self.in_progress = None;
         let mut blocks = self.checkpoint.clone().map(Vec::into_iter);
-        let loaded = blocks.as_mut().map(|blocks| {
+        let loaded = blocks.as_mut().and_then(|blocks| {
             Loaded::read(&mut || Ok(blocks.next()), &self.tables).expect("a sound checkpoint")
         });
         let restored = Store::restore_from(loaded, &self.tables, 16 << 10, &mut |_| {});
