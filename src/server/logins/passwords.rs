@@ -17,6 +17,10 @@ use parking_lot::Mutex;
 /// bcrypt ignores the bytes of a password beyond this length.
 const MAX_PASSWORD_BYTES: usize = 72;
 
+/// The cache is emptied at this many passwords, which take about 1 MB. It would otherwise keep those of deleted users.
+/// That makes no guess cheaper: only a bcrypt check brings a password back.
+const MAX_CACHED: usize = 4096;
+
 pub(crate) struct Passwords {
     cost: u32,
     known: Arc<ValidPasswords>,
@@ -72,6 +76,9 @@ impl ValidPasswords {
     fn keep(&self, password: &str, secret: &Secret) {
         let valid = self.digest(password, secret);
         let mut all = self.cached.lock();
+        if all.len() >= MAX_CACHED {
+            all.clear();
+        }
         all.entry(secret.hash.clone()).or_default().valid = valid;
     }
 }
@@ -254,6 +261,23 @@ mod tests {
         assert!(!is_instant("secret"), "a valid login grants no free guess");
         assert!(!check(&passwords, "guess", secret.clone()).await);
         assert!(!is_instant("guess") && is_instant("secret"), "no new guess");
+    }
+
+    #[tokio::test]
+    async fn old_passwords_are_forgotten_and_then_need_bcrypt_again() {
+        let passwords = Passwords::new(4);
+        let first = secret(&passwords, "secret").await;
+        assert!(check(&passwords, "secret", first.clone()).await);
+
+        let mut other = first.clone();
+        for number in 0..3 * MAX_CACHED {
+            other.hash = number.to_string().into();
+            passwords.known.keep("secret", &other);
+        }
+        assert!(passwords.known.cached.lock().len() <= MAX_CACHED);
+
+        assert!(!passwords.known.has("secret", &first, true));
+        assert!(check(&passwords, "secret", first).await);
     }
 
     /// A hash of cost 10 takes about 50 ms, and a busy machine only makes it slower.
