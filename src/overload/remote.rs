@@ -14,6 +14,27 @@ use tracing::warn;
 use crate::connections::Slot;
 use crate::{Account, BUDGET, Flow, Identity, Kind, Priority, Progress};
 
+/// A connection keeps this many idle accounts, so that the fair queues remember what a user has spent between its calls.
+const IDLE_ACCOUNTS: usize = 64;
+
+/// The accounts of a connection. That of a proxy lasts, and carries the calls of ever new users.
+struct Accounts {
+    by_flow: BTreeMap<(Identity, Priority), Arc<Account>>,
+    /// The number of accounts that were in use at the last sweep. The next sweep waits until there are twice as many.
+    kept: usize,
+}
+
+impl Accounts {
+    /// Each call, charge and queued item has a reference to its account, which therefore stays.
+    fn forget_idle(&mut self) {
+        if self.by_flow.len() > IDLE_ACCOUNTS + 2 * self.kept {
+            self.by_flow
+                .retain(|_, account| Arc::strong_count(account) > 1);
+            self.kept = self.by_flow.len();
+        }
+    }
+}
+
 pub struct Remote {
     pub address: String,
     /// The address without its port. Empty for a Unix socket.
@@ -26,7 +47,7 @@ pub struct Remote {
     pub anonymous: Arc<Account>,
     /// The account of the last call.
     pub(crate) current: ArcSwap<Account>,
-    accounts: Mutex<BTreeMap<(Identity, Priority), Arc<Account>>>,
+    accounts: Mutex<Accounts>,
     progress: Arc<Progress>,
     /// Counts the connection as open, also after an upgrade to another protocol.
     slot: Option<Arc<Slot>>,
@@ -72,7 +93,10 @@ impl Remote {
             common_name,
             anonymous: account.clone(),
             current: ArcSwap::new(account.clone()),
-            accounts: Mutex::new(BTreeMap::from([(key, account)])),
+            accounts: Mutex::new(Accounts {
+                by_flow: BTreeMap::from([(key, account)]),
+                kept: 0,
+            }),
             progress,
             slot,
         })
@@ -101,7 +125,8 @@ impl Remote {
         };
 
         let mut accounts = self.accounts.lock();
-        let account = accounts.entry((identity.clone(), priority));
+        accounts.forget_idle();
+        let account = accounts.by_flow.entry((identity.clone(), priority));
         let account = account.or_insert_with(|| {
             let flow = Flow::of(identity, priority, &BUDGET);
             Arc::new(Account::new(flow, self.progress.clone()))
@@ -131,7 +156,10 @@ impl Remote {
     pub async fn stalled(&self) {
         let flows_hold = || {
             let accounts = self.accounts.lock();
-            let held = accounts.values().map(|account| account.held_by_flow());
+            let held = accounts
+                .by_flow
+                .values()
+                .map(|account| account.held_by_flow());
             held.max().unwrap_or(0)
         };
         self.account().stalled(flows_hold).await;
@@ -164,5 +192,20 @@ mod tests {
             assert!(Arc::ptr_eq(&first, &again) && Arc::ptr_eq(&first, &remote.account()));
             assert_eq!(first.flow().identity().to_string(), identity);
         }
+    }
+
+    #[test]
+    fn users_that_have_left_are_forgotten_unless_they_hold_memory() {
+        let remote = Remote::new("10.0.0.1:7".into());
+        let enter = |user: &str| remote.enter(user, Priority::Normal);
+        let _held = enter("holder").try_charge(Kind::Responses, 100);
+
+        let users = (0..1000).map(|number| Arc::downgrade(&enter(&number.to_string())));
+        let mut users = Vec::from_iter(users);
+        users.retain(|account| account.strong_count() > 0);
+        assert!(users.len() < 2 * IDLE_ACCOUNTS, "{}", users.len());
+
+        assert_eq!(enter("holder").used(Kind::Responses), 100);
+        assert!(Arc::ptr_eq(&enter(""), &remote.anonymous));
     }
 }
