@@ -38,7 +38,7 @@ const KERNEL_UNSENT_BYTES: u32 = 128 << 10;
 /// grows to several MiB, which cgroup v2 counts against the container.
 const SMALL_RECEIVE_BUFFER_BYTES: usize = 64 << 10;
 /// A memory limit is small up to this size. Larger members keep the default, because a small buffer slows distant clients.
-const SMALL_MEMORY_BYTES: usize = 512 << 20;
+const SMALL_MEMORY_BYTES: usize = 192 << 20;
 
 /// A socket that is bound, but does not accept connections yet.
 pub struct Bound {

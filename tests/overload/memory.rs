@@ -531,7 +531,7 @@ async fn proxy_with_a_namespace_drops_a_response_that_exceeds_its_memory() {
 #[tokio::test]
 #[ignore = "full set: needs ss"]
 async fn receive_buffers_are_bounded_only_under_a_small_limit() {
-    for (limit, is_bounded) in [("96MiB", true), ("2GiB", false)] {
+    for (limit, is_bounded) in [("192MiB", true), ("193MiB", false)] {
         let dir = TempDir::new("memory-sockets");
         let server = Server::start(
             dir.path(),
