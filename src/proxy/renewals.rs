@@ -3,8 +3,8 @@
 //! The cluster answers renewals in order, so each response belongs to the oldest pending renewal. Renewals are
 //! idempotent: when the stream breaks, the pending ones are sent again on a new stream.
 //!
-//! A member checks the token only when a stream opens. So the first renewal of a client with a token uses a new stream.
-//! Otherwise an expired token would keep working on a shared stream that was opened earlier.
+//! The first renewal of a client with a token uses a stream of its own, which closes at once. A client that logs in for
+//! each renewal would otherwise leave an idle stream behind for each token.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::pin;

@@ -557,32 +557,73 @@ impl KeepAliveStream {
 }
 
 #[tokio::test]
-async fn expired_token_cannot_renew_on_a_new_stream() {
+async fn renewals_extend_a_token_and_fail_once_it_has_expired() {
     let dir = TempDir::new("proxy-token");
     let (server, root) = start_with_auth(dir.path(), &["--auth-token-ttl=5"]).await;
     let grant = LeaseGrantRequest { ttl: 60, id: 7 };
     root.lease().grant(grant).await.expect("a lease");
+
     let proxy = Proxy::before(&server, dir.path(), &[]);
-    let reader = login(&proxy.client().await, "reader").await;
-    let mut early = KeepAliveStream::open(&reader);
-    assert_eq!(early.renew(7).await, Ok(60));
-    // The second renewal opens the proxy's shared stream, which is the last use of the token.
-    assert_eq!(early.renew(7).await, Ok(60));
+    let busy = login(&proxy.client().await, "reader").await;
+    let idle = login(&proxy.client().await, "reader").await;
+    let mut busy_stream = KeepAliveStream::open(&busy);
+    let mut idle_stream = KeepAliveStream::open(&idle);
+    // The second renewal opens the proxy's shared stream.
+    for _ in 0..2 {
+        assert_eq!(busy_stream.renew(7).await, Ok(60));
+        assert_eq!(idle_stream.renew(7).await, Ok(60));
+    }
+
     // Polling the token would extend it. So wait for a lease that has the same TTL and starts later.
     let root = login(&connect(&server.client_url()).await, "root").await;
     let control = LeaseGrantRequest { ttl: 5, id: 8 };
     root.lease().grant(control).await.expect("a lease");
     eventually("the control lease expires", async || {
-        // As on a member, an open stream outlives its token.
-        assert_eq!(early.renew(7).await, Ok(60));
+        assert_eq!(busy_stream.renew(7).await, Ok(60));
         metric(&server, "etcd_debugging_server_lease_expired_total").await >= 1.0
     })
     .await;
-    let refused = reader.kv().range(range(false)).await;
+
+    busy.kv().range(range(false)).await.expect("a valid token");
+    let refused = idle.kv().range(range(false)).await;
     assert!(refused.is_err_and(|error| error.is(ApiError::InvalidAuthToken)));
-    let refused = KeepAliveStream::open(&reader).renew(7).await;
-    assert!(refused.is_err_and(|error| error.is(ApiError::InvalidAuthToken)));
-    assert_eq!(early.renew(7).await, Ok(60));
+    for mut stream in [idle_stream, KeepAliveStream::open(&idle)] {
+        let refused = stream.renew(7).await;
+        assert!(refused.is_err_and(|error| error.is(ApiError::InvalidAuthToken)));
+    }
+}
+
+#[tokio::test]
+async fn client_keeps_its_lease_alive_after_its_jwt_has_expired() {
+    let dir = TempDir::new("proxy-jwt");
+    let key = dir.path().join("key");
+    fs::write(&key, "a secret of some length").expect("a file");
+    let flag = format!(
+        "--auth-token=jwt,sign-method=HS256,ttl=3s,priv-key={}",
+        key.display()
+    );
+    let (server, _) = start_with_auth(dir.path(), &[&flag]).await;
+    let proxy = Proxy::before(&server, dir.path(), &[]);
+
+    let outlasts = async |endpoint: String| {
+        let config = Config {
+            user: Some("root".into()),
+            password: Some(PASSWORD.into()),
+            ..Config::new([endpoint])
+        };
+        let leases = Client::connect(config).await.expect("a client").lease();
+        let lease = leases.grant(LeaseGrantRequest { ttl: 12, id: 0 }).await;
+
+        // The second renewal is due after 4 s, when the token has expired.
+        let mut renewals = leases.keep_alive(lease.expect("a lease").id);
+        for _ in 0..2 {
+            assert_eq!(renewals.next().await.expect("a renewal").ttl, 12);
+        }
+    };
+    tokio::join!(
+        outlasts(server.client_url()),
+        outlasts(proxy.address.clone())
+    );
 }
 
 #[tokio::test]

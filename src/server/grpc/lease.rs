@@ -1,6 +1,6 @@
 //! The Lease service: grant, revoke, keep alive, time to live and list.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use futures_util::FutureExt;
 use http_body_util::BodyExt;
@@ -10,7 +10,6 @@ use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::{Inbound, Method};
 use kv_overload::{Kind, convert};
 use kv_runtime::task::{boxed, spawn};
-use kv_state::auth::Who;
 use kv_state::lease::LeaseId;
 use kv_state::machine::{Command, command};
 use kv_streams::renewals;
@@ -97,16 +96,13 @@ pub(crate) async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<Lease
 /// Answers lease renewals in request order. Responses that are ready at the same time are sent together.
 pub(crate) fn keep_alive(call: Call, requests: Inbound<Received>) -> Messages {
     let account = call.account().clone();
-    let renewals = Arc::new(Renewals {
-        call,
-        who: OnceLock::new(),
-    });
+    let call = Arc::new(call);
 
     let renew = move |id| {
-        let renewals = renewals.clone();
-        let remote = renewals.call.remote.clone();
+        let call = call.clone();
+        let remote = call.remote.clone();
         let mut renewal =
-            boxed(async move { renewals.renew(LeaseId(id)).await.map_err(Status::from) });
+            boxed(async move { renew(&call, LeaseId(id)).await.map_err(Status::from) });
         async move {
             // On a sole voter, a renewal never waits. So yield during a burst of them.
             tokio::task::coop::consume_budget().await;
@@ -136,45 +132,24 @@ pub(crate) fn keep_alive(call: Call, requests: Inbound<Received>) -> Messages {
         .boxed_unsync()
 }
 
-struct Renewals {
-    call: Call,
-    /// The user of the keep-alive stream. It is set by the first renewal after authentication is enabled.
-    who: OnceLock<Who>,
-}
+/// Renews a lease, if the token is still valid and its user may write all keys of the lease. An unknown lease has a TTL of 0.
+async fn renew(call: &Call, id: LeaseId) -> Result<LeaseKeepAliveResponse, Error> {
+    let member = &call.member;
+    let header = Some(member.header());
+    let log = |error: &Error| audit::refusal(call, Method::LeaseKeepAlive, error);
 
-impl Renewals {
-    /// Renews a lease, if the user may write all of its keys. An unknown lease has a TTL of 0.
-    async fn renew(&self, id: LeaseId) -> Result<LeaseKeepAliveResponse, Error> {
-        let member = &self.call.member;
-        let header = Some(member.header());
-        let log = |error: &Error| audit::refusal(&self.call, Method::LeaseKeepAlive, error);
-
-        let ttl = loop {
-            let who = self.identify().await.inspect_err(log)?;
-            if let Some(ttl) = member.data.renew(&who, id).await.inspect_err(log)? {
-                break ttl;
-            }
-        };
-
-        Ok(LeaseKeepAliveResponse {
-            header,
-            id: id.0,
-            ttl,
-        })
-    }
-
-    async fn identify(&self) -> Result<Who, Error> {
-        if let Some(who) = self.who.get() {
-            return Ok(who.clone());
+    let ttl = loop {
+        let who = member.identify(&call.credentials).await.inspect_err(log)?;
+        if let Some(ttl) = member.data.renew(&who, id).await.inspect_err(log)? {
+            break ttl;
         }
+    };
 
-        let call = &self.call;
-        let who = call.member.identify(&call.credentials).await?;
-        Ok(match who.without_expiry() {
-            Who::Anonymous => Who::Anonymous,
-            who => self.who.get_or_init(|| who).clone(),
-        })
-    }
+    Ok(LeaseKeepAliveResponse {
+        header,
+        id: id.0,
+        ttl,
+    })
 }
 
 #[cfg(test)]
