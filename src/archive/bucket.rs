@@ -59,7 +59,7 @@ impl Bucket {
                 let store = s3::open(bucket).map_err(failed)?;
                 (Box::new(PrefixStore::new(store, prefix)), None)
             }
-            None if Path::new(url).is_dir() => {
+            None if kv_storage::disk::is_dir(Path::new(url))? => {
                 let store = LocalFileSystem::new_with_prefix(url).map_err(failed)?;
                 (Box::new(store.with_fsync(true)), Some(url.into()))
             }

@@ -1,8 +1,8 @@
 //! Reads etcd's data directory: the database, the members at its last entry, and the log entries after that.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::Path;
+use std::{fs, io};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -251,6 +251,8 @@ impl EtcdDirectory {
 /// Up to etcd 3.5, the members in the database may be wrong, or ahead of its last entry. So this uses the newest valid
 /// snapshot. Since 3.6, etcd trusts the database, and 3.7 runs without `.snap` files.
 fn earlier_members(snap: &Path, database: &Database, log: &Log) -> Result<(u64, Members, bool)> {
+    let reason = "no valid .snap file matches the log, so the members are unknown";
+    let mut fault = Fault::damaged(snap.display().to_string(), reason);
     for snapshot in log
         .snapshots()
         .filter(|snapshot| log.has_entries_after(snapshot.index))
@@ -258,9 +260,13 @@ fn earlier_members(snap: &Path, database: &Database, log: &Log) -> Result<(u64, 
         let path = snap.join(wal::file_name(snapshot.term, snapshot.index, "snap"));
         let found = match snapshot.index {
             0 => Some((Members::default(), false)),
-            _ => fs::read(path)
-                .ok()
-                .and_then(|bytes| Members::from_snap_file(&bytes)),
+            _ => match fs::read(&path) {
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                    fault = Fault::io("read", path, error);
+                    None
+                }
+                read => read.ok().and_then(|bytes| Members::from_snap_file(&bytes)),
+            },
         };
         if let Some((members, has_v2_keys)) = found {
             return Ok((snapshot.index, members, has_v2_keys));
@@ -268,8 +274,7 @@ fn earlier_members(snap: &Path, database: &Database, log: &Log) -> Result<(u64, 
     }
 
     if database.storage_version.is_empty() {
-        let reason = "no valid .snap file matches the log, so the members are unknown";
-        return Err(Fault::damaged(snap.display().to_string(), reason));
+        return Err(fault);
     }
     Ok((database.applied, database.members.clone(), false))
 }

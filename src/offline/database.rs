@@ -11,6 +11,7 @@ use kv_api::error::{Error, without_prefix};
 use kv_base::tables::{Batch, View};
 use kv_base::{Fault, Reason};
 use kv_cmdline::{Exit, Failure};
+use kv_etcd_files::DATABASE;
 use kv_raft::StoppedMember;
 use kv_state::machine::snapshot::{Export, ReadError, Status};
 use kv_state::machine::{Machine, snapshot};
@@ -33,6 +34,20 @@ pub fn stat(path: &Path) -> Result<(), Failure> {
     Ok(fs::metadata(path).map(drop).map_err(failed)?)
 }
 
+/// Warns if the directory `given` has another database than the one in `snap`, which the command uses.
+pub fn warn_of_other_databases(given: &Path, snap: &Path) {
+    let used = snap.join("db");
+    for other in [given.join("snap/db"), given.join(DATABASE)] {
+        if other != used && other.exists() {
+            kv_cmdline::remark(format_args!(
+                "Warning: this command uses {}, and ignores {}.",
+                used.display(),
+                other.display()
+            ));
+        }
+    }
+}
+
 /// A database that is open for reading.
 pub enum Database {
     Saved(Saved),
@@ -47,7 +62,7 @@ impl Database {
         let refused = |error| Reason::open(path.display(), &error);
         let real = path.canonicalize().map_err(refused)?;
 
-        if Stored::is_at(&real) {
+        if Stored::is_at(&real)? {
             return Ok(Database::Member(MemberState::open(&real, timeout)?.into()));
         }
 
@@ -192,8 +207,10 @@ pub struct MemberTables {
 impl MemberTables {
     /// Opens the tables in `data_dir`.
     pub fn of(data_dir: &str, timeout: Duration) -> Result<MemberTables, Failure> {
-        let (data_dir, _) = kv_etcd_files::dirs::own_dirs(Path::new(data_dir), None);
+        let given = Path::new(data_dir);
+        let (data_dir, _) = kv_etcd_files::dirs::own_dirs(given, None);
         let snap = data_dir.join("member/snap");
+        warn_of_other_databases(given, &snap);
         stat(&snap.join("db"))?;
 
         let lock = retry_while_in_use(timeout, || disk::lock_dir(&data_dir.join("member")))?;
@@ -221,6 +238,17 @@ impl MemberState {
             return MemberState::of_tables(db, None).inspect(|_| warn_of_missing_log(db));
         };
 
+        let log = member.join("wal");
+        if log.exists() && has_member_with_wal_dir(member) {
+            kv_cmdline::remark(format_args!(
+                "Warning: the write-ahead log in {} is ignored, because it may belong to {}. The writes of the last seconds \
+                 may be missing.",
+                log.display(),
+                member.join(DATABASE).display()
+            ));
+            return MemberState::of_tables(db, None);
+        }
+
         // Only a running member is an error. The tables can be read without a usable log.
         let replayed = retry_while_in_use(timeout, || match MemberState::replay(member) {
             Err(fault @ Fault::InUse(_)) => Err(fault),
@@ -235,9 +263,8 @@ impl MemberState {
         let newest = successor::newest_tables(&member.join("snap"));
         let state = MemberState::of_tables(&newest, Some(lock))?;
 
-        let log = member.join("wal");
         let is_empty = log.read_dir().is_ok_and(|mut files| files.next().is_none());
-        if log.exists() && !is_empty {
+        if log.try_exists().unwrap_or(true) && !is_empty {
             kv_cmdline::remark(format_args!(
                 "Warning: the write-ahead log in {} cannot be used, so the writes of the last seconds may be missing: {fault}. \
                  If this is a copy, start and stop the member once, and copy it again.",
@@ -251,7 +278,7 @@ impl MemberState {
 
     /// Applies the entries that the log in the directory `member` records as committed.
     fn replay(member: &Path) -> Result<MemberState, Fault> {
-        let stopped = StoppedMember::open(member, None)?;
+        let stopped = StoppedMember::open(member, &member.join("wal"), &member.join("snap"))?;
         let (machine, view, _) = stopped.load(stopped.committed)?;
 
         if machine
@@ -291,6 +318,12 @@ impl MemberState {
             _lock: lock,
         })
     }
+}
+
+/// Returns true if `dir` looks like the data directory of a member with `--wal-dir`.
+fn has_member_with_wal_dir(dir: &Path) -> bool {
+    let (_, wal, snap) = kv_raft::member_dirs(dir, None);
+    snap.exists() && !wal.exists()
 }
 
 fn warn_of_missing_log(db: &Path) {

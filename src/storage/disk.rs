@@ -116,6 +116,16 @@ pub fn lock_dir(path: &Path) -> Result<DirLock> {
     RealDisk.lock(path)
 }
 
+/// Like [`Path::is_dir`], but a denied access is an error, so that it is not reported as missing data.
+pub fn is_dir(path: &Path) -> Result<bool> {
+    match path.metadata() {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            Err(Fault::io("access", path, error))
+        }
+        found => Ok(found.is_ok_and(|found| found.is_dir())),
+    }
+}
+
 /// Removes `path`. A missing path is not an error.
 pub fn remove_if_there(disk: &dyn Disk, path: &Path) -> Result<()> {
     match disk.remove(path) {

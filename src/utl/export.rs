@@ -64,8 +64,12 @@ impl Export {
         }
 
         let wal_dir = Some(Path::new(&self.wal_dir)).filter(|_| !self.wal_dir.is_empty());
-        let (data_dir, wal_dir) = dirs::own_dirs(Path::new(&self.data_dir), wal_dir);
-        let open = || StoppedMember::open(&data_dir, wal_dir.as_deref());
+        let given = Path::new(&self.data_dir);
+        let (data_dir, wal_dir) = dirs::own_dirs(given, wal_dir);
+        let (member, wal, snap) = StoppedMember::dirs(&data_dir, wal_dir.as_deref());
+        database::warn_of_other_databases(given, &snap);
+
+        let open = || StoppedMember::open(&member, &wal, &snap);
         let member = database::retry_while_in_use(globals.timeout, open)?;
 
         let reporter = globals.reporter();

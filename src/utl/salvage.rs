@@ -56,12 +56,13 @@ impl Salvage {
         let (data_dir, wal) =
             kv_etcd_files::dirs::own_dirs(&self.data_dir, self.wal_dir.as_deref());
         let (member, wal, snap) = kv_raft::StoppedMember::dirs(&data_dir, wal.as_deref());
+        database::warn_of_other_databases(&self.data_dir, &snap);
 
         let real = |dir: &Path| dir.canonicalize().unwrap_or(dir.into());
         let refused = |why| Err(format!("cannot salvage {}: {why}", data_dir.display()).into());
-        if !snap.is_dir() || snap.join("db").is_file() {
+        if !disk::is_dir(&snap)? || snap.join("db").is_file() {
             return refused("it has no data of kv; pass the member's data directory");
-        } else if !wal.is_dir() {
+        } else if !disk::is_dir(&wal)? {
             return refused(
                 "its log is missing; pass the member's --wal-dir, or an empty one if the log is lost",
             );

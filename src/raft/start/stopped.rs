@@ -47,25 +47,24 @@ impl StoppedMember {
         (path.to_path_buf(), wal, snap)
     }
 
-    /// Locks the directory and opens the log. Fails if there is no member with data.
-    pub fn open(path: &Path, wal_dir: Option<&Path>) -> Result<StoppedMember, Fault> {
+    /// Locks the directory `member` and opens the log. Fails if there is no member with data.
+    pub fn open(member: &Path, wal: &Path, snap: &Path) -> Result<StoppedMember, Fault> {
         let refused =
-            |reason| Fault::WrongFiles(format!("cannot read {}: {reason}", path.display()));
-        let (member, wal, snap) = StoppedMember::dirs(path, wal_dir);
-        check_format(&ReadOnlyDisk, &snap)?;
-        if !Stored::is_at(&successor::newest_tables(&snap)) {
+            |reason| Fault::WrongFiles(format!("cannot read {}: {reason}", member.display()));
+        check_format(&ReadOnlyDisk, snap)?;
+        if !Stored::is_at(&successor::newest_tables(snap))? {
             return Err(refused(
                 "it has no data of kv; pass the member's --data-dir",
             ));
         }
 
-        let lock = disk::lock_dir(&member)?;
-        pair::check_pair(&ReadOnlyDisk, &wal, &snap)?;
+        let lock = disk::lock_dir(member)?;
+        pair::check_pair(&ReadOnlyDisk, wal, snap)?;
         let options = wal::Options {
             check_entry: entry::check_level,
             ..wal::Options::default()
         };
-        let Some((wal, found)) = wal::Reader::open(&wal, &options)? else {
+        let Some((wal, found)) = wal::Reader::open(wal, &options)? else {
             return Err(refused(
                 "its log is missing; pass the member's --wal-dir. If the log is lost, first restore member/snap/db with \
                  `kv utl snapshot restore --skip-hash-check`. The writes of the last seconds may then be missing",
@@ -88,8 +87,8 @@ impl StoppedMember {
             committed: committed.map_or(0, |id| id.index()),
             purged: found.purged,
             wal,
-            member,
-            snap,
+            member: member.into(),
+            snap: snap.into(),
             lock,
         })
     }

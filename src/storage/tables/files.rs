@@ -33,7 +33,7 @@ use super::journal::{Journal, Rows};
 use super::segment::{Appender, Block, Key, Segment, damaged, take_key};
 use crate::catalog::{self, Catalog};
 use crate::disk::{
-    Disk, ReadOnlyDisk, SoleHandle, is_bbolt, is_missing, read_remains, remove_if_there,
+    Disk, ReadOnlyDisk, SoleHandle, is_bbolt, is_dir, is_missing, read_remains, remove_if_there,
 };
 
 /// The directory of the tables. It has the name of etcd's database, so that the same paths work with `etcdutl`.
@@ -114,8 +114,8 @@ impl View for Stored {
 
 impl Stored {
     /// Returns true if `db` is a directory of tables, whatever its name.
-    pub fn is_at(db: &Path) -> bool {
-        db.join(CATALOG).is_dir()
+    pub fn is_at(db: &Path) -> Result<bool> {
+        is_dir(&db.join(CATALOG))
     }
 
     /// Reads the tables in the directory `db`, which no member uses. Changes nothing.
