@@ -19,6 +19,7 @@ use kv_etcd_files::directory::{EtcdDirectory, Rules};
 use kv_etcd_files::dirs::Dirs;
 use kv_etcd_files::{DATABASE, ambiguity, database, dirs, import};
 use kv_net::{Dialer, tls};
+use kv_offline::database::warn_of_other_databases;
 use kv_offline::saved::Saved;
 use kv_online::Globals;
 use kv_output::Reporter;
@@ -36,6 +37,14 @@ const RECORDS_PER_SECOND: u64 = 160_000;
 
 /// The assumed size of a database record in bytes, used if the records cannot be counted.
 const TYPICAL_RECORD_BYTES: u64 = 500;
+
+/// The command that checks a certificate together with its key and its CA file.
+pub(crate) const FULL_CHECK: &str = "`kv adopt check FILE --key=KEY --cacert=CA`";
+
+/// Qualifies an objection to a certificate whose CA file is unknown. kv accepts more from a CA that is in that file.
+pub(crate) fn without_ca(objection: &str) -> String {
+    format!("{objection}. The CA file is unknown here, so {FULL_CHECK} decides")
+}
 
 /// Check whether etcd's data directory or snapshot can be imported, and estimate the time and the disk space
 #[derive(Debug, Args)]
@@ -63,7 +72,12 @@ impl Check {
             let checked = tls::check_certificate(&shown, &globals.key, &globals.cacert);
             let context = format!("kv rejects {shown}");
             if let Some(why) = checked.map_err(|reason| reason.context(&context))? {
-                return Err(Failure::caused(why.cause.map(Cause::Tls), why.text).context(context));
+                let text = if globals.cacert.is_empty() {
+                    without_ca(&why.text)
+                } else {
+                    why.text
+                };
+                return Err(Failure::caused(why.cause.map(Cause::Tls), text).context(context));
             }
 
             let rest = if globals.key.is_empty() || globals.cacert.is_empty() {
@@ -122,6 +136,7 @@ async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
         )]);
     }
 
+    warn_of_other_databases(&dirs.data, &dirs.data.join("member/snap"));
     let lock = database::lock(&dirs.data.join(DATABASE));
     let is_running = matches!(lock, Err(Fault::InUse(_)));
     if !dirs.has_etcd_files() {
@@ -181,6 +196,7 @@ async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     match peer_objection(&Dialer::default(), &urls).await {
         Some(None) => {}
         Some(Some(reason)) => {
+            let reason = without_ca(&reason);
             let reason = format!("kv would reject the peer certificate of this member: {reason}");
             return Err(Fault::Misconfigured(reason.into()));
         }

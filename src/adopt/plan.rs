@@ -19,6 +19,8 @@ use kv_server::flags::{Refusal, Request};
 use kv_text::{human_size, quote_for_shell as quote};
 use serde_json::json;
 
+use crate::check::{FULL_CHECK, without_ca};
+
 /// The releases of etcd whose files kv reads.
 const RELEASES: [&str; 4] = ["3.4.", "3.5.", "3.6.", "3.7."];
 
@@ -165,12 +167,15 @@ fn not_checked(members: &[Member]) -> String {
     }
 
     parts.push("environment variables, configuration files, CA and key files, and the certificates of other clients".into());
-    format!("Not checked: {}.", parts.join(", "))
+    format!(
+        "Not checked: {}. Check each certificate with {FULL_CHECK}.",
+        parts.join(", ")
+    )
 }
 
 fn own_certificate_problem(config: &Config) -> Option<String> {
     let (path, _) = config.dialer.certificate()?;
-    let reason = Summary::read(&path).ok()?.objection?.text;
+    let reason = without_ca(&Summary::read(&path).ok()?.objection?.text);
     Some(format!(
         "kv would reject the client certificate {path}: {reason}."
     ))
@@ -228,7 +233,7 @@ impl Member {
                 Certificate::Unreachable => return None,
                 Certificate::Rejected(reason) => reason.clone(),
                 Certificate::Fetched(summary) => match &summary.objection {
-                    Some(objection) => objection.text.clone(),
+                    Some(objection) => without_ca(&objection.text),
                     None if has_peers => self.check_as_peer(url, summary).err()?,
                     None => return None,
                 },
@@ -377,6 +382,7 @@ mod tests {
     fn unknown_flags_and_directories_are_explained() {
         let text = next_steps(&[Member::default()]);
         assert!(text.contains("Not checked: the flags of"), "{text}");
+        assert!(text.contains("--cacert=CA"), "{text}");
         assert!(text.contains("Replace DATA_DIR_OF_ETCD"), "{text}");
         let text = next_steps(&[member("3.5.21", &["--data-dir", "/d", "--wal-dir=/w"])]);
         assert!(text.contains("  a:  kv adopt check /d --wal-dir=/w\nThen follow docs/guides/cluster-from-etcd.md.\nNot checked: environment"), "{text}");

@@ -37,7 +37,7 @@ pub use self::settings::{Policy, Settings};
 pub use self::summary::Summary;
 use kv_base::Reason;
 
-use self::verify::Rules;
+use self::verify::{Rules, Side, Trusted};
 
 /// How long a handshake may take.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,12 +45,19 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 const HTTP_1: &[u8] = b"http/1.1";
 const HTTP_2: &[u8] = b"h2";
 
-/// Returns an objection if kv accepts the certificate in the file `cert` neither from a client nor from a server.
-/// Also checks its issuer and its private key, unless the path `ca` or `key` is empty.
+/// Returns an objection if kv accepts the certificate in the file `cert` neither from a client nor from a server, or
+/// if only etcd accepts it from both. Also checks the CA file and the private key, unless the path `ca` or `key` is empty.
 pub fn check_certificate(cert: &str, key: &str, ca: &str) -> Result<Option<Objection>, Reason> {
-    let trusted = (!ca.is_empty()).then(|| files::certificates(ca));
+    let chain = files::certificates(cert)?;
+    // The file may itself be a CA file, of which a member loads every certificate.
+    if files::parse(&chain[0])?.is_ca() {
+        Trusted::read(cert)?;
+    }
+
+    let trusted = (!ca.is_empty()).then(|| Trusted::read(ca).map(|cas| cas.certificates));
     let trusted = trusted.transpose()?.unwrap_or_default();
-    let error = verify::objection(&files::certificates(cert)?, &trusted);
+    let error = verify::objection(&chain, &trusted);
+    let error = error.or_else(|| verify::ignored_usage(&chain, &trusted, Side::BOTH));
     if error.is_none() && !key.is_empty() {
         files::Pair::read(cert, key, &Settings::default().provider)?;
     }

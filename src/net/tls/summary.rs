@@ -7,6 +7,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::{X509Certificate, X509Name, X509Version};
 
+use super::verify::Side;
 use super::{Objection, files, verify};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,13 +25,21 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Describes the first certificate in a file.
+    /// Describes the first certificate in a client's file.
     pub fn read(path: &str) -> Result<Summary, String> {
-        Summary::of(&files::certificates(path).map_err(|reason| reason.text)?)
+        let chain = files::certificates(path).map_err(|reason| reason.text)?;
+        Summary::new(&chain, &[Side::Client])
     }
 
-    /// Describes the first certificate of a chain.
+    /// Describes the first certificate of a member's chain.
     pub(crate) fn of(chain: &[CertificateDer<'_>]) -> Result<Summary, String> {
+        Summary::new(chain, Side::BOTH)
+    }
+
+    fn new(chain: &[CertificateDer<'_>], sides: &[Side]) -> Result<Summary, String> {
+        let error = verify::objection(chain, &[]);
+        let error = error.or_else(|| verify::ignored_usage(chain, &[], sides));
+
         let parsed = files::parse(chain.first().ok_or("no certificate")?)?;
         let date = |seconds| Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX);
         Ok(Summary {
@@ -38,7 +47,7 @@ impl Summary {
             is_self_signed: parsed.subject().as_raw() == parsed.issuer().as_raw(),
             not_before: date(parsed.validity().not_before.timestamp()),
             not_after: date(parsed.validity().not_after.timestamp()),
-            objection: verify::objection(chain, &[]).map(Objection::new),
+            objection: error.map(Objection::new),
             encoded: chain[0].to_vec(),
         })
     }

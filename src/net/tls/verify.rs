@@ -57,7 +57,7 @@ pub(crate) struct Trusted {
     anchors: RootCertStore,
     /// The subjects of all certificates. A client selects its certificate by them.
     subjects: Vec<DistinguishedName>,
-    certificates: Vec<Certificate<'static>>,
+    pub(super) certificates: Vec<Certificate<'static>>,
 }
 
 impl Trusted {
@@ -71,9 +71,11 @@ impl Trusted {
 
     pub(crate) fn of(certificates: Vec<Certificate<'static>>) -> Result<Trusted, String> {
         let mut all = RootCertStore::empty();
-        for certificate in &certificates {
+        for (certificate, number) in certificates.iter().zip(1..) {
             let added = all.add(certificate.clone());
-            added.map_err(|error| format!("x509: {error}"))?;
+            added.map_err(|error| {
+                format!("x509: cannot use certificate {number} ({error}); remove or replace it")
+            })?;
         }
         Ok(Trusted::new(certificates, &all))
     }
@@ -240,6 +242,9 @@ pub(super) enum Side {
 }
 
 impl Side {
+    /// A member uses its peer certificate on both sides.
+    pub(super) const BOTH: &[Side] = &[Side::Client, Side::Server];
+
     /// Returns true unless the extended key usage of the certificate excludes this side.
     fn may_use(self, certificate: &X509Certificate<'_>) -> bool {
         let Ok(usage) = certificate.extended_key_usage() else {
@@ -248,6 +253,15 @@ impl Side {
         usage.is_none_or(|usage| match self {
             Side::Client => usage.value.any || usage.value.client_auth,
             Side::Server => usage.value.any || usage.value.server_auth,
+        })
+    }
+
+    /// Returns true if only `anyExtendedKeyUsage` permits this side to use the certificate.
+    fn needs_any_usage(self, certificate: &X509Certificate<'_>) -> bool {
+        let usage = certificate.extended_key_usage().ok().flatten();
+        usage.is_some_and(|usage| match self {
+            Side::Client => usage.value.any && !usage.value.client_auth,
+            Side::Server => usage.value.any && !usage.value.server_auth,
         })
     }
 }
@@ -270,6 +284,28 @@ pub(crate) fn objection(chain: &[Certificate<'_>], trusted: &[Certificate<'_>]) 
         [] => check_without_ca(leaf, others).err(),
         _ => check_either_side(leaf, others, trusted).err(),
     }
+}
+
+/// Returns an error if Go accepts a chain from one of `sides` only for `anyExtendedKeyUsage`, which webpki ignores.
+/// [`objection`] misses that if kv accepts the chain from the other side.
+pub(super) fn ignored_usage(
+    chain: &[Certificate<'_>],
+    trusted: &[Certificate<'_>],
+    sides: &[Side],
+) -> Option<Error> {
+    let leaf = parse(chain.first()?).ok()?;
+    let sides = sides.iter().filter(|side| side.may_use(&leaf));
+
+    // The usage of a trusted certificate is checked by Go's rule. Without `trusted`, a root is assumed to be one.
+    let is_assumed =
+        |ca: &X509Certificate<'_>| trusted.is_empty() && ca.is_ca() && is_self_issued(ca);
+    let untrusted = chain.iter().filter(|sent| !trusted.contains(sent));
+    let mut untrusted = untrusted.flat_map(parse).filter(|sent| !is_assumed(sent));
+    let found = untrusted.find(|sent| sides.clone().any(|side| side.needs_any_usage(sent)))?;
+
+    let reason = "kv ignores anyExtendedKeyUsage, so the certificate works only for the usages that it names; \
+                  a client needs clientAuth, a server serverAuth, and a peer both";
+    Some(violation(found.subject().to_string(), reason))
 }
 
 fn check_either_side(
@@ -945,6 +981,64 @@ mod tests {
         }
 
         assert_eq!(objection(&path_with(2, |_| {})[..3], &[]), None);
+    }
+
+    #[test]
+    fn any_usage_in_place_of_one_side_is_reported_exactly_if_a_peer_would_fail() {
+        use rcgen::ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
+
+        let changes: [Change; 3] = [
+            |cert| cert.extended_key_usages = vec![Any, ServerAuth],
+            |cert| cert.extended_key_usages = vec![Any, ClientAuth],
+            |cert| cert.extended_key_usages = vec![Any, ServerAuth, ClientAuth],
+        ];
+        for change in changes {
+            for position in 0..4 {
+                let path = path_with(position, change);
+                let (as_client, as_server) = accepted(&path[3..], &path[0], &path[1..]);
+
+                let peer = crate::tls::Summary::of(&path).unwrap();
+                assert_eq!(peer.objection.is_none(), as_client && as_server);
+                let client = ignored_usage(&path, &path[3..], &[Side::Client]);
+                assert_eq!(client.is_none(), as_client);
+            }
+        }
+
+        let named_like_its_ca = path_with(0, |leaf| {
+            leaf.distinguished_name.push(DnType::CommonName, "level 1");
+            leaf.extended_key_usages = vec![Any, ServerAuth];
+        });
+        assert!(ignored_usage(&named_like_its_ca, &[], Side::BOTH).is_some());
+    }
+
+    #[test]
+    fn check_rejects_a_ca_file_that_a_member_cannot_load() {
+        use base64::Engine;
+
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, certificates: &[Certificate<'_>]| {
+            let pem = certificates.iter().map(|der| {
+                let text = base64::prelude::BASE64_STANDARD.encode(der);
+                format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")
+            });
+            let path = dir.path().join(name);
+            std::fs::write(&path, String::from_iter(pem)).unwrap();
+            path.display().to_string()
+        };
+
+        let path = path_with(0, |_| {});
+        // This CA has its basic constraints twice.
+        let unused = path_with(3, |ca| add(ca, 19, b"")).remove(3);
+        let leaf = write("leaf", &path[..3]);
+        let cas = write("cas", &[path[3].clone(), unused]);
+        assert!(Trusted::read(&cas).is_err());
+
+        for (file, ca) in [(&leaf, &*cas), (&cas, "")] {
+            let reason = crate::tls::check_certificate(file, "", ca)
+                .unwrap_err()
+                .text;
+            assert!(reason.contains("cannot use certificate 2"), "{reason}");
+        }
     }
 
     #[test]
