@@ -103,3 +103,67 @@ fn commands_that_only_read_work_on_a_read_only_directory() {
         r#"TMPDIR=missing unshare -rm sh -c 'mount --bind -o ro member.bak member.bak && exec "$0" "$@"'"#,
     );
 }
+
+#[test]
+fn tools_read_the_given_database_and_name_their_choice_in_a_directory() {
+    let mut member = killed_member();
+    member.check(&[("cp -R m0/data/member bak && cp -R bak/snap m0/data", 0, "")]);
+    member.servers[0].restart();
+    member.check(&[("kv del '' --prefix && kv lease grant 600", 0, "granted")]);
+    member.servers[0].kill();
+
+    let restores = |db: &str, keys: usize| {
+        let line = format!(
+            "rm -rf new; kv utl snapshot restore {db} --skip-hash-check --data-dir=new -w json"
+        );
+        member.check(&[(&line, 0, &format!(r#""keys":{keys}"#))]);
+    };
+    // The second copy ends up inside the first.
+    member.check(&[("cp -R m0/data/member bak", 0, "")]);
+    restores("bak/snap/db", 2);
+    restores("bak/member/snap/db", 0);
+    restores("m0/data/snap/db", 1);
+
+    // This is where the member's log is with `--wal-dir=m0/data/wal`.
+    member.check(&[("mv m0/data/member/wal m0/data", 0, "")]);
+    restores("m0/data/snap/db", 1);
+    member.check(&[("kv utl hashkv m0/data/snap/db", 0, "wal is ignored")]);
+
+    let choice = "uses bak/member/snap/db, and ignores bak/snap/db";
+    member.check(&[
+        ("kv utl export --data-dir=bak --dry-run", 0, choice),
+        ("kv utl salvage bak salvaged.db", 0, choice),
+        ("kv utl defrag --data-dir=bak", 0, choice),
+        ("kv adopt check bak", 1, choice),
+    ]);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn denied_access_is_not_reported_as_missing_data() {
+    let member = killed_member();
+    // Without its capabilities, root is denied too.
+    let wrapper = "$([ $(id -u) = 0 ] && echo setpriv --bounding-set=-all --inh-caps=-all)";
+    let is_denied = |dir: &str, command: &str| {
+        let line = format!("chmod 0 {dir}; {wrapper} kv {command}; chmod 700 {dir}");
+        let (_, shown) = member.sh(&line);
+        assert!(
+            shown.contains(dir) && shown.contains("permission denied"),
+            "{line}: {shown}"
+        );
+    };
+
+    for below in [
+        "",
+        "/member",
+        "/member/snap",
+        "/member/snap/db",
+        "/member/wal",
+    ] {
+        let dir = format!("m0/data{below}");
+        is_denied(&dir, "utl export --data-dir=m0/data --dry-run");
+        is_denied(&dir, "utl salvage m0/data salvaged.db");
+        is_denied(&dir, "utl snapshot status m0/data/member/snap/db");
+    }
+    is_denied("m0", "archive status m0/data");
+}
