@@ -265,7 +265,7 @@ class Proxy(Settling):
                     raise Failed(f"{name} is not ready: {log_tail(log)}") from None
                 time.sleep(0.01)
 
-    pid, cpu, memory = Server.pid, Server.cpu, Server.memory
+    pid, cpu, memory, rss = Server.pid, Server.cpu, Server.memory, Server.rss
     endpoint, channel, kill = Server.endpoint, Server.channel, Server.kill
 
 

@@ -226,7 +226,9 @@ def performance(results, figures):
     yield paragraph("""
         etcd also accepts writes again seconds earlier after five [network faults](reference/network-faults.md). In two, a firewall blocks
         a leader's peer port. In two, large packets vanish at the leader while all members, or only the followers, get large writes. In one,
-        a follower restarts while reverse lookups are slow. With a round trip above the election timeout, only etcd keeps working.""")
+        a follower restarts while reverse lookups are slow. With a round trip above the election timeout, only etcd keeps working.
+        In a trial at commit 8e63f7da, a leader that lost half of its packets was replaced after a median of 21 s, and in etcd after 12 s.
+        Most writes fail until then.""")
     yield paragraph("""
         etcd is faster if many watches on one stream replay a long history. In a trial that `make bench` does not repeat, 50,000 keys of
         200 bytes were written twice, in scattered order. One Go client then watched 300 prefixes of 100 keys each, from revision 1.
@@ -241,6 +243,7 @@ def performance(results, figures):
     yield image("clients", "Puts per second against the number of clients")
     yield image("latency", "Percentiles of the latency of puts")
     yield caption(origin(results, "curves"))
+    yield from proxy(results)
 
     yield "## Scale"
     yield paragraph("""
@@ -316,6 +319,18 @@ def model(results):
         The table has the highest rate, to within 15 %, at which the p99 of the updates is under 100 ms and no watcher is a second behind.
         The model has no Node objects and no events, so it does not say how many nodes a cluster holds.""")
     yield from comparison(results, rows.MODEL)
+
+
+def proxy(results):
+    if not results.trial("proxy"):
+        return
+
+    yield "## The proxy"
+    yield paragraph("""
+        `kv proxy` and `etcd grpc-proxy` are each in front of one member of kv, without TLS. CPU time and memory are those of the proxy.
+        etcd's proxy answers a repeated serializable read from its cache, and kv's asks the member each time. The other serializable
+        reads are in transactions, which both proxies forward. All watchers watch one key, which gets 20 puts per second.""")
+    yield from comparison(results, rows.PROXY)
 
 
 def shortfall(results, scenario, wanted):

@@ -96,7 +96,7 @@ class Row:
 
 def compared(results):
     """Returns all measures that both servers have."""
-    return [*HEADLINE, *API_SERVER, *TRICKLE, *MODEL, *production(results), *LOOPBACK]
+    return [*HEADLINE, *API_SERVER, *TRICKLE, *MODEL, *production(results), *LOOPBACK, *PROXY]
 
 
 def production(results):
@@ -181,6 +181,22 @@ LOOPBACK = [
     Row("one client: put p50", "one_client.p50", "s"),
     Row("one client: zeros for preallocation, per put", "one_client.zeros", "B"),
     Row("written by the first start", "one_client.start.written", "B"),
+]
+
+PROXY = [
+    Row("proxy: puts", "proxy.put.rate", "/s"),
+    Row("proxy: CPU per put", "proxy.put.cpu", "s"),
+    Row("proxy: linearizable reads", "proxy.linearizable.rate", "/s"),
+    Row("proxy: CPU per linearizable read", "proxy.linearizable.cpu", "s"),
+    Row("proxy: serializable reads", "proxy.serializable.rate", "/s"),
+    Row("proxy: CPU per serializable read", "proxy.serializable.cpu", "s"),
+    Row("proxy: repeated serializable reads", "proxy.repeated.rate", "/s"),
+    Row("proxy: CPU per repeated serializable read", "proxy.repeated.cpu", "s"),
+    Row("proxy: memory after these requests", "proxy.memory", "B"),
+    Row("proxy, 1000 watchers: CPU per event", "proxy.event.cpu", "s"),
+    Row("proxy, 1000 watchers: from put to event, p99", "proxy.event.p99", "s"),
+    Row("proxy, 1000 watchers: memory", "proxy.event.memory", "B"),
+    Row("proxy: memory per idle connection with a watch", "proxy.client.memory", "B"),
 ]
 
 REQUESTS = {"put": "put", "get": "get", "page": "page of 500"}

@@ -21,6 +21,7 @@ from pathlib import Path
 
 import process
 import production
+import proxies
 import report
 import rows
 import scale
@@ -31,8 +32,13 @@ from trial import Trial
 
 ROOT = Path(__file__).resolve().parents[2]
 DIST = ROOT / "target/x86_64-unknown-linux-gnu/dist/kv"
-PAIRS = production.PAIRS | small.PAIRS | scenarios.PAIRS
-GROUPS = {"production": list(production.PAIRS), "small": list(small.PAIRS), "comparison": list(scenarios.PAIRS), "scale": scale.SCENARIOS}
+PAIRS = production.PAIRS | small.PAIRS | scenarios.PAIRS | proxies.PAIRS
+GROUPS = {
+    "production": list(production.PAIRS),
+    "small": list(small.PAIRS),
+    "comparison": [*scenarios.PAIRS, *proxies.PAIRS],
+    "scale": scale.SCENARIOS,
+}
 SCENARIOS = {scenario.__name__: scenario for group in GROUPS.values() for scenario in group}
 # Nearly idle servers do not disturb each other.
 SIDE_BY_SIDE = [scenarios.idle, *small.PAIRS]
