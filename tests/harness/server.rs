@@ -1,7 +1,6 @@
 //! Starts, kills, stops and restarts real members on loopback.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -33,11 +32,17 @@ pub fn free_ports(count: u32) -> u16 {
         let next = first.wrapping_add(GIVEN.fetch_add(count, Ordering::Relaxed));
         let port = PORTS.start + next % (PORTS.end - PORTS.start);
         let mut ports = port..port + count;
-        let is_free = |port: u32| TcpListener::bind(("127.0.0.1", port as u16)).is_ok();
         if ports.end <= PORTS.end && ports.all(is_free) {
             return port as u16;
         }
     }
+}
+
+/// The probe must not listen. A child of another test inherits it until `exec`, and would keep the port in use.
+fn is_free(port: u32) -> bool {
+    let probe = tokio::net::TcpSocket::new_v4().expect("a socket");
+    probe.set_reuseaddr(true).expect("a socket option");
+    probe.bind(([127, 0, 0, 1], port as u16).into()).is_ok()
 }
 
 /// Returns the `--initial-cluster` flag for these servers, named `m0`, `m1` and so on.
