@@ -3,9 +3,12 @@
 
 use std::collections::BTreeSet;
 use std::net::TcpStream;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::{
@@ -24,7 +27,7 @@ use crate::harness::proxy::between;
 use crate::harness::shell::{run, text};
 use crate::harness::tls::{Authority, files, named, replace, secure};
 use crate::harness::{
-    Server, TempDir, ask_until, block_on, initial_cluster, inject_delay, wait_within,
+    LONG_REQUESTS, Server, TempDir, ask_until, block_on, initial_cluster, inject_delay, wait_within,
 };
 
 /// A timeout that is long enough for a slow machine.
@@ -308,7 +311,7 @@ fn reports_misconfigured_members() {
 fn reports_an_overloaded_member() {
     let dir = TempDir::new("doctor-overrun");
     let small = vec!["prlimit".into(), "--nofile=2000:2000".into()];
-    let mut server = Server::prepare(dir.path(), &[]).behind(small);
+    let mut server = Server::prepare(dir.path(), &[LONG_REQUESTS]).behind(small);
     server.restart();
     let target = Target::of([&server]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -343,21 +346,28 @@ fn reports_an_overloaded_member() {
     writers.shutdown_background();
     drop(unread);
 
-    for _ in 0..64 {
-        let lease = writer.lease();
-        runtime.spawn(async move {
-            let request = LeaseGrantRequest { ttl: 60, id: 0 };
-            while lease.grant(request).await.is_ok() {}
-        });
-    }
-    target.wait_for(&["lease-storm"]);
+    runtime.block_on(async {
+        let leases = writer.lease();
+        let grants = (0..600).map(|_| leases.grant(LeaseGrantRequest { ttl: 600, id: 0 }));
+        try_join_all(grants).await.expect("leases");
+    });
     runtime.shutdown_background();
 
+    // A busy machine cannot grant them within a second. So every third sample of the metrics gets the earlier count.
+    let samples = Arc::new(AtomicUsize::new(0));
+    let port = between(server.client_port(), move |bytes| {
+        overwrite(bytes, b"lease_granted_total 600", |after| {
+            let earlier = b"lease_granted_total 000";
+            if samples.fetch_add(1, Relaxed).is_multiple_of(3) {
+                after[..earlier.len()].copy_from_slice(earlier);
+            }
+        });
+    });
+    Target(format!("export ETCDCTL_ENDPOINTS=127.0.0.1:{port}; ")).wait_for(&["lease-storm"]);
+
     let address = ("127.0.0.1", server.client_port());
-    let files = format!("/proc/{}/fd", server.pid());
-    let open = std::fs::read_dir(&files).expect("its files").count();
     // Use over 80% of the file descriptors, but stay below the connection limit: the doctor has to connect too.
-    let idle = (open..1620).map(|_| TcpStream::connect(address).expect("a connection"));
+    let idle = (0..1600).map(|_| TcpStream::connect(address).expect("a connection"));
     let idle: Vec<TcpStream> = idle.collect();
     target.wait_for(&["few-files"]);
     drop(idle);
