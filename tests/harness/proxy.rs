@@ -68,10 +68,19 @@ impl Proxy {
 /// Starts a TCP proxy to a local port and returns the proxy's port. `pass` can change or delay the bytes in both
 /// directions.
 pub fn between(port: u16, pass: impl Fn(&mut [u8]) + Clone + Send + 'static) -> u16 {
+    relay(port, usize::MAX, pass)
+}
+
+/// Like [`between`], but refuses all connections after the first.
+pub fn one_connection_to(port: u16) -> u16 {
+    relay(port, 1, |_| {})
+}
+
+fn relay(port: u16, connections: usize, pass: impl Fn(&mut [u8]) + Clone + Send + 'static) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let own = listener.local_addr().expect("an address").port();
     std::thread::spawn(move || {
-        for client in listener.incoming().map_while(Result::ok) {
+        for client in listener.incoming().map_while(Result::ok).take(connections) {
             let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else {
                 continue;
             };
@@ -86,6 +95,7 @@ pub fn between(port: u16, pass: impl Fn(&mut [u8]) + Clone + Send + 'static) -> 
 }
 
 fn forward(mut from: TcpStream, mut to: TcpStream, pass: impl Fn(&mut [u8])) {
+    let _ = to.set_nodelay(true);
     let mut buffer = vec![0; 16 << 10];
     while let Ok(length @ 1..) = from.read(&mut buffer) {
         pass(&mut buffer[..length]);

@@ -36,7 +36,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::harness::client::metric;
 use crate::harness::container::{Container, limit_flag};
 use crate::harness::process::{peak, peak_of};
-use crate::harness::proxy::Proxy;
+use crate::harness::proxy::{NOTIFIED, Proxy, one_connection_to};
 use crate::harness::rpc::{self, create, put, watch};
 use crate::harness::{LONG_REQUESTS, Server, TempDir, block_on, eventually, eventually_within};
 
@@ -1107,10 +1107,16 @@ fn long_lived_calls_through_a_proxy_do_not_block_other_clients() {
 fn unread_proxy_responses_do_not_block_other_clients() {
     const CALLS: u32 = 3000;
     let dir = TempDir::new("hostile-proxy");
-    let server = Server::start(dir.path(), &[&limit_flag(1024)]);
+    let server = Server::start(dir.path(), &[&limit_flag(1024), LONG_REQUESTS]);
     let limit = limit_flag(256);
     for words in [&[&limit[..]][..], &[&limit[..], "--namespace=app/"]] {
-        let proxy = Proxy::in_front_of([&server], dir.path(), words);
+        // On a busy machine, the member can be silent for seconds. The proxy must not give up that connection and its calls.
+        let endpoint = format!(
+            "--endpoints=127.0.0.1:{}",
+            one_connection_to(server.client_port())
+        );
+        let words = [words, &[&endpoint, "--dial-keepalive-time=1h"]].concat();
+        let proxy = Proxy::start(dir.path(), &words, NOTIFIED);
         block_on(async {
             let client = proxy.client().await;
             let put = PutRequest {
