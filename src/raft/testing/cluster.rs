@@ -5,8 +5,8 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kv_api::error::{ApiError, Error};
@@ -23,7 +23,7 @@ use kv_net::Url;
 use kv_runtime::blocking::SimScheduler;
 use kv_runtime::clock::{Clock, RealClock};
 use kv_runtime::testing::wait::{holds_within, until};
-use kv_runtime::threads::Threads;
+use kv_runtime::threads::{self, Threads};
 use kv_state::auth::Caller;
 use kv_state::machine::{Command, Reply};
 use kv_storage::disk::{Disk, RealDisk};
@@ -32,7 +32,7 @@ use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{Alone, relay};
 use crate::admission::Newcomer;
@@ -268,16 +268,27 @@ impl<M: TestMember> Connect for Net<M> {
     }
 }
 
-/// Returns real threads. The test's thread is the main thread of all its members. All tests share the other threads.
+/// Returns real threads, which the members of one test share. The test's thread is their main thread. The others end
+/// with it, so members that a test leaves running take no time from later tests.
 fn real_threads() -> Threads {
-    static SHARED: OnceLock<Threads> = OnceLock::new();
-    let start = || Threads::start(Handle::current(), 1).expect("threads");
-    let shared = SHARED.get_or_init(start).clone();
-    Threads {
-        consensus: shared.consensus,
-        monitor: shared.monitor,
-        ..Threads::current()
+    thread_local! {
+        static OTHERS: [(Handle, DropGuard); 2] = ["consensus", "monitor"].map(start_thread);
     }
+    OTHERS.with(|[(consensus, _), (monitor, _)]| Threads {
+        consensus: consensus.clone(),
+        monitor: monitor.clone(),
+        ..Threads::current()
+    })
+}
+
+/// Starts a thread that runs tasks until the guard is dropped.
+fn start_thread(name: &str) -> (Handle, DropGuard) {
+    let runtime = threads::runtime().expect("a runtime");
+    let handle = runtime.handle().clone();
+    let stop = CancellationToken::new();
+    let stopped = stop.clone().cancelled_owned();
+    threads::spawn(name, move || runtime.block_on(stopped)).expect("a thread");
+    (handle, stop.drop_guard())
 }
 
 impl<M: TestMember> Net<M> {
