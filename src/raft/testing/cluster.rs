@@ -261,7 +261,12 @@ impl<M: TestMember> Connect for Net<M> {
                         _ => there.serve(from, far).await,
                     }
                 };
-                cut.run_until_cancelled(served).await
+                // No request is served after the cut.
+                tokio::select! {
+                    biased;
+                    () = cut.cancelled() => {}
+                    _ = served => {}
+                }
             });
             Ok(Box::new(near) as Box<dyn Wire>)
         })

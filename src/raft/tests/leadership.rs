@@ -479,7 +479,7 @@ async fn lease_ttls_restart_when_the_quorum_returns() {
 #[tokio::test]
 async fn lease_with_a_logged_expiry_is_not_restarted_when_the_quorum_returns() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let nodes = net.found(&scratch, 2).await;
+    let nodes = net.found_with(&scratch, 2, long_election_timeout).await;
     let leads = leader(&nodes).await;
     let (leader, other) = (&nodes[leads], &nodes[1 - leads]);
     let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 });
