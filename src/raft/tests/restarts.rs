@@ -203,7 +203,7 @@ fn a_crash_is_followed_by_a_start_from_the_checkpoint() {
 async fn unfinished_compaction_does_not_block_checkpoints() {
     let scratch = Scratch::new();
     let mut options = scratch.options();
-    options.checkpoint_records = 10;
+    options.checkpoint_records = 1;
     let node = start(options).await;
     // No task reclaims the compacted revisions in this test, so the compaction never finishes.
     let revision = put_at(&node, "first", "v").await;
