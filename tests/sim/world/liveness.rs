@@ -1,12 +1,14 @@
 //! Demands progress while faults stay: if a majority can talk, the cluster must work.
 //!
 //! The *core* is a set of healthy members that can talk to each other. Each voter in it must serve a write, a read and
-//! an event within [`PROGRESS_TIMEOUT`]. There are two exceptions:
+//! an event within [`PROGRESS_TIMEOUT`]. There are three exceptions:
 //!
 //! - A leader outside the core may have a working majority of its own. It then stays the leader, even if some members of
 //!   the core cannot reach it. Two majorities overlap, so one voter of the core must still serve the requests.
 //! - The core can lose its quorum, through a change of members or a disk fault that was still pending. Nothing is
 //!   demanded then.
+//! - A leader may have appended the removal of a voter that the core needs, while its entries do not arrive. It knows no
+//!   majority that could replace it, so it stays: see `docs/internals/leader.md`.
 //!
 //! The election timeout, the round trip and the time to connect are drawn. A second fault follows the first recovery.
 
@@ -238,6 +240,9 @@ impl World {
                 return Ok("a part of the core serves, with a leader outside it");
             }
             if self.now >= until {
+                if leaders.iter().any(|host| self.is_minority_for(*host, core)) {
+                    return Ok("the core is no quorum for the leader");
+                }
                 let faults = self.network.faults();
                 return Err(format!(
                     "no progress at {waiting:?} of the majority {core:?}, with leaders {leaders:?} and faults {faults:?}"
@@ -271,6 +276,13 @@ impl World {
 
         let is_quorum = !nodes.is_empty() && nodes.iter().all(|node| node.is_quorum(&ids));
         is_quorum.then_some(hosts)
+    }
+
+    /// Returns true if `core` is no quorum in the newest membership on `leader`, which may not be committed.
+    fn is_minority_for(&self, leader: Host, core: &BTreeSet<Host>) -> bool {
+        let ids: BTreeSet<u64> = core.iter().filter_map(|host| self.id(*host)).collect();
+        let node = self.members[&leader].node();
+        node.is_some_and(|node| !node.is_quorum(&ids))
     }
 
     /// Returns the member that runs on `host`, if it is a voter with that address, and no member knows it as removed.
