@@ -240,8 +240,11 @@ impl World {
                 return Ok("a part of the core serves, with a leader outside it");
             }
             if self.now >= until {
-                if leaders.iter().any(|host| self.is_minority_for(*host, core)) {
-                    return Ok("the core is no quorum for the leader");
+                if let [leader] = leaders[..]
+                    && is_led_from_outside
+                    && self.removes_from_quorum(leader, &waiting)
+                {
+                    return Ok("the leader is removing a voter that the core needs");
                 }
                 let faults = self.network.faults();
                 return Err(format!(
@@ -278,11 +281,11 @@ impl World {
         is_quorum.then_some(hosts)
     }
 
-    /// Returns true if `core` is no quorum in the newest membership on `leader`, which may not be committed.
-    fn is_minority_for(&self, leader: Host, core: &BTreeSet<Host>) -> bool {
-        let ids: BTreeSet<u64> = core.iter().filter_map(|host| self.id(*host)).collect();
-        let node = self.members[&leader].node();
-        node.is_some_and(|node| !node.is_quorum(&ids))
+    /// Returns true if the newest membership on `leader` lacks one of `voters`, and the others are no quorum in it.
+    fn removes_from_quorum(&self, leader: Host, voters: &[Host]) -> bool {
+        let ids: BTreeSet<u64> = voters.iter().filter_map(|host| self.id(*host)).collect();
+        let node = self.members[&leader].node().expect("a leader runs");
+        ids.iter().any(|id| !node.has_vote(*id)) && !node.is_quorum(&ids)
     }
 
     /// Returns the member that runs on `host`, if it is a voter with that address, and no member knows it as removed.
