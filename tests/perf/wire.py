@@ -259,7 +259,10 @@ class Channel:
         return streams
 
     def has_input(self, timeout=0):
-        return bool(self.ended or self.buffer or select.select([self.socket], [], [], timeout)[0])
+        # select() fails for descriptors above 1023.
+        poll = select.poll()
+        poll.register(self.socket, select.POLLIN)
+        return bool(self.ended or self.buffer or poll.poll(timeout * 1000))
 
     def finish(self):
         """Handles one frame. If it ends a request, returns its stream and its response, which is None after an error."""
