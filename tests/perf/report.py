@@ -234,6 +234,10 @@ def performance(results, figures):
         200 bytes were written twice, in scattered order. One Go client then watched 300 prefixes of 100 keys each, from revision 1.
         kv at commit 3389d426 needed 2 s, and etcd 0.6 to 1.1 s. kv limits the queue of a stream to about 1 MiB, and reads the history
         again for the watches whose events did not fit.""")
+    yield paragraph("""
+        A median hides rare pauses. At commit dc0d0a97, the p99 at 500 puts per second was sampled 27 times, after restarts with a million
+        keys. Two consecutive samples of kv were 177 and 133 ms, for an unknown reason. Its others were under 3 ms.
+        etcd's worst was 10 ms.""")
 
     yield "## On loopback, without TLS"
     yield paragraph("""
