@@ -10,7 +10,8 @@ use std::{fmt, fs};
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{
-    AlarmRequest, AlarmType, LeaseTimeToLiveRequest, RangeRequest, RangeResponse,
+    AlarmRequest, AlarmType, Compare, LeaseTimeToLiveRequest, RangeRequest, RangeResponse,
+    TxnRequest,
 };
 use kv_api::fence::Fence;
 use kv_api::kvpb::LeaseRecord;
@@ -77,7 +78,7 @@ impl fmt::Display for Side {
 }
 
 impl Side {
-    /// Connects to the first endpoint that serves a linearizable read.
+    /// Connects to the first endpoint that serves a linearizable read, and does not rename keys.
     pub async fn connect(config: &Config) -> Result<Side> {
         let mut failure = Stop::fatal("the list of endpoints is empty");
         for endpoint in &config.endpoints {
@@ -93,12 +94,36 @@ impl Side {
                     http: config.endpoint(endpoint),
                 })
             };
-            match connect.await {
-                Ok(side) => return Ok(side),
-                Err(error) => failure = stop(endpoint, &error),
-            }
+            failure = match connect.await {
+                Ok(side) => match side.check_key_names().await {
+                    Ok(()) => return Ok(side),
+                    Err(refusal) => refusal,
+                },
+                Err(error) => stop(endpoint, &error),
+            };
         }
         Err(failure)
+    }
+
+    /// Fails behind a proxy with a namespace. Its snapshots have the prefix in each key, but its events lack it.
+    ///
+    /// Every member rejects a comparison with an empty key. The proxies of kv and etcd add their prefix to that key,
+    /// which makes it valid. So this check needs no data, and does not depend on the proxy's member list.
+    async fn check_key_names(&self) -> Result<()> {
+        let comparison = Compare {
+            range_end: vec![0, 0],
+            ..Compare::default()
+        };
+        let request = TxnRequest::default().only_if([comparison]);
+
+        match self.client.kv().txn(request).await {
+            Err(error) if error.is(ApiError::EmptyKey) => Ok(()),
+            Err(error) => self.check(Err(error)),
+            Ok(_) => Err(Stop::fatal(format!(
+                "{self} is a proxy with a namespace, so its keys have other names than in the cluster; connect to the \
+                 members instead"
+            ))),
+        }
     }
 
     /// Returns when the connection has failed, and a new one cannot be opened.
