@@ -1,8 +1,11 @@
 //! Continues a snapshot with archived revisions, outside of any cluster. No time passes, so no lease expires.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use kv_api::error::Error;
+use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::etcdserverpb::{AlarmRequest, AlarmType};
 use kv_api::kvpb::{FollowChanges, LeaseRecord, Origin};
 use kv_base::tables::{Batch, View};
 use kv_base::{Uptime, tables};
@@ -62,7 +65,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Removes all old versions, and the added leases that have no keys. Passes the changes of the tables to `write`.
+    /// Removes all old versions, the added leases that have no keys, and the NOSPACE alarms. Passes the changes of the
+    /// tables to `write`.
     pub fn compact<E>(&mut self, write: &mut dyn FnMut(Batch) -> Result<(), E>) -> Result<(), E> {
         let machine = &mut self.machine;
         let mut batch = Batch::default();
@@ -73,6 +77,18 @@ impl Replay {
                 .lessor
                 .revoke(&mut batch, id)
                 .expect("an added lease exists");
+        }
+
+        // An archive does not record the end of an alarm. A member that still lacks space raises it again.
+        for alarm in machine.cluster.alarms(AlarmType::Nospace.into()) {
+            let request = AlarmRequest {
+                action: AlarmAction::Deactivate.into(),
+                member_id: alarm.member_id,
+                alarm: alarm.alarm,
+            };
+            Arc::make_mut(&mut machine.cluster)
+                .alarm(&mut batch, &request, false)
+                .expect("the action is known");
         }
 
         let revision = machine.store.revision();
