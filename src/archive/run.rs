@@ -63,7 +63,7 @@ pub(super) struct Run {
     #[arg(long, value_name = "PERIOD", default_value = "10s", value_parser = parse_duration)]
     interval: Duration,
 
-    /// How far back a restore must be possible; older chains are deleted
+    /// How far back a restore must be possible; older chains are deleted. 0 keeps all
     #[arg(long, value_name = "PERIOD", default_value = "7d", value_parser = parse_duration)]
     keep: Duration,
 
@@ -629,6 +629,7 @@ impl Archiver {
         for id in verify::expired(&catalog, self.options.keep) {
             if Some(id) != current.as_deref() {
                 verify::delete(&self.archive.bucket, id).await?;
+                kv_cmdline::remark(format_args!("The chain {id} has expired, and was deleted."));
             }
         }
         Ok(())

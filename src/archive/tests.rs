@@ -439,6 +439,7 @@ async fn retention_needs_a_later_tested_chain_of_any_history() {
     fixture.test_chains().await;
     let catalog = fixture.catalog().await;
     assert!(verify::expired(&catalog, age(time_ms(0)) + DAY).is_empty());
+    assert!(verify::expired(&catalog, Duration::ZERO).is_empty());
     assert_eq!(verify::expired(&catalog, DAY), [&old]);
     verify::delete(&fixture.archive.bucket, &old).await.unwrap();
     assert!(!fixture.dir.join("archive").join(old).exists());

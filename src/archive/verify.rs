@@ -165,7 +165,8 @@ pub(super) fn expired(catalog: &Catalog, keep: Duration) -> Vec<&str> {
                 && later.end.revision < chain.end.revision;
             has_just_passed && began_later && !is_behind
         };
-        age(chain.end.time_ms) > keep && catalog.chains.iter().any(replaces)
+        let is_old = !keep.is_zero() && age(chain.end.time_ms) > keep;
+        is_old && catalog.chains.iter().any(replaces)
     };
     let chains = catalog
         .chains
