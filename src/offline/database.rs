@@ -48,6 +48,17 @@ pub fn warn_of_other_databases(given: &Path, snap: &Path) {
     }
 }
 
+/// Reports that `log` has advanced the database in `snap` between two revisions. No layout of directories proves that a
+/// log belongs to a database: a backup may lie beside the log of the live member.
+pub fn warn_of_applied_log(log: &Path, snap: &Path, from: i64, to: i64) {
+    kv_cmdline::remark(format_args!(
+        "Warning: the write-ahead log in {} is applied, which advances the data from revision {from} to revision {to}. \
+         To do without this log, copy {} into an empty directory, and restore or inspect that copy.",
+        log.display(),
+        snap.join("db").display()
+    ));
+}
+
 /// A database that is open for reading.
 pub enum Database {
     Saved(Saved),
@@ -278,9 +289,15 @@ impl MemberState {
 
     /// Applies the entries that the log in the directory `member` records as committed.
     fn replay(member: &Path) -> Result<MemberState, Fault> {
-        let stopped = StoppedMember::open(member, &member.join("wal"), &member.join("snap"))?;
-        let (machine, view, _) = stopped.load(stopped.committed)?;
+        let log = member.join("wal");
+        let snap = member.join("snap");
+        let stopped = StoppedMember::open(member, &log, &snap)?;
+        let loaded = stopped.load(stopped.committed)?;
+        let machine = loaded.machine;
 
+        if let Some(from) = loaded.advanced_from {
+            warn_of_applied_log(&log, &snap, from, machine.store.revision());
+        }
         if machine
             .applied()
             .is_none_or(|applied| applied.index < stopped.last.index)
@@ -288,13 +305,13 @@ impl MemberState {
             kv_cmdline::remark(format_args!(
                 "Warning: the write-ahead log in {} may have changes that are not in this database yet. To include them, \
                  start and stop the member once, with --force-new-cluster if the other members are lost.",
-                member.join("wal").display()
+                log.display()
             ));
         }
 
         Ok(MemberState {
             machine,
-            view: Box::new(view),
+            view: Box::new(loaded.view),
             _lock: Some(stopped.lock),
         })
     }

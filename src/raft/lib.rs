@@ -56,6 +56,6 @@ pub use start::data_dir::{is_blank, member_dirs, remove_unfinished};
 pub use start::imported::Imported;
 pub use start::pair::check_pair;
 pub use start::restore::Restore;
-pub use start::stopped::{StoppedMember, apply_entry, depends_on_keys};
+pub use start::stopped::{Loaded, StoppedMember, apply_entry, depends_on_keys};
 pub use tail::{PastEvents, Tail};
 pub use timing::Timing;

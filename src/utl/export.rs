@@ -96,8 +96,12 @@ impl Export {
 
         let bar = progress::time(globals.voice, format!("reading {}", self.data_dir));
         // The saved commit index can be behind acknowledged writes, so all entries are applied.
-        let (machine, view, bytes) = member.load(member.last.index)?;
+        let loaded = member.load(member.last.index)?;
+        let machine = loaded.machine;
         bar.finish_and_clear();
+        if let Some(from) = loaded.advanced_from {
+            database::warn_of_applied_log(&wal, &snap, from, machine.store.revision());
+        }
 
         if machine.cluster.members().len() > 1 && self.log_end.is_empty() {
             return Err(Failure::error(
@@ -113,10 +117,10 @@ impl Export {
         }
 
         let cluster_id = member.identity.cluster_id;
-        let bar = progress::bytes(globals.voice, "writing", bytes);
+        let bar = progress::bytes(globals.voice, "writing", loaded.bytes);
         let export = export::Export {
             machine: &machine,
-            view: &view,
+            view: &loaded.view,
             progress: &|bytes| bar.inc(bytes),
         };
         let dirs = export.directories(cluster_id, target);

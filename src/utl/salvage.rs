@@ -123,19 +123,31 @@ fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
     }
 
     let mut machine = Machine::restore(&tables, &Default::default())?;
+    let mut advanced_from = None;
     for entry in &entries {
         // Without all records, the entry could have another result than it had.
         if losses.history > 0 && kv_raft::depends_on_keys(entry) {
             losses.log = true;
             break;
         }
+        advanced_from.get_or_insert(machine.store.revision());
         tables.load(kv_raft::apply_entry(&mut machine, &tables, entry)?)?;
     }
 
     let temporary = scratch.join("snapshot");
     saved::write_snapshot(&machine, &tables, false, &temporary)?;
     Scratch::publish(&temporary, file)?;
-    Ok(losses.report(&machine, &quote_for_shell(&file.to_string_lossy())))
+
+    let (report, json) = losses.report(&machine, &quote_for_shell(&file.to_string_lossy()));
+    let applied = advanced_from.map(|from| {
+        format!(
+            "The write-ahead log in {} is applied, which advances the data from revision {from} to revision {}. To do \
+             without this log, pass an empty directory as --wal-dir.\n",
+            wal.display(),
+            machine.store.revision()
+        )
+    });
+    Ok((applied.unwrap_or_default() + &report, json))
 }
 
 /// What the snapshot lacks.

@@ -35,6 +35,16 @@ pub struct StoppedMember {
     pub lock: DirLock,
 }
 
+/// The result of [`StoppedMember::load`].
+pub struct Loaded<V> {
+    pub machine: Machine,
+    pub view: V,
+    /// About how many bytes the tables have.
+    pub bytes: u64,
+    /// The revision of the tables alone. `None` if the log had no entry to add.
+    pub advanced_from: Option<i64>,
+}
+
 impl StoppedMember {
     /// Like [`crate::member_dirs`], but `path` can also be a copy of the directory `member`, under any name.
     pub fn dirs(path: &Path, wal: Option<&Path>) -> (PathBuf, PathBuf, PathBuf) {
@@ -93,8 +103,8 @@ impl StoppedMember {
         })
     }
 
-    /// Returns the state with the log applied up to index `end`, its revisions, and about how many bytes its tables have.
-    pub fn load(&self, end: u64) -> Result<(Machine, impl View + use<>, u64), Fault> {
+    /// Returns the state with the log applied up to index `end`.
+    pub fn load(&self, end: u64) -> Result<Loaded<impl View + use<>>, Fault> {
         let was_replaced = successor::is_ahead(&ReadOnlyDisk, &self.snap);
         let tables = Stored::read(&successor::newest_tables(&self.snap))?;
         let mut machine = Machine::restore(&tables, &Default::default())?;
@@ -111,7 +121,9 @@ impl StoppedMember {
             memory: Memory::default(),
         };
         let next = |machine: &Machine| machine.applied().map_or(0, |applied| applied.index + 1);
+        let mut advanced_from = None;
         while next(&machine) <= end.min(self.last.index) {
+            advanced_from.get_or_insert(machine.store.revision());
             let records = self.read(next(&machine))?;
             for record in records.into_iter().take_while(|record| record.index <= end) {
                 let writes = apply_entry(&mut machine, &view, &record)?;
@@ -120,7 +132,12 @@ impl StoppedMember {
         }
 
         let bytes = view.stored.live();
-        Ok((machine, view, bytes))
+        Ok(Loaded {
+            machine,
+            view,
+            bytes,
+            advanced_from,
+        })
     }
 
     /// Reads the next batch of log entries, starting at `index`. Fails if the log does not have that entry.
