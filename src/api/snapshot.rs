@@ -1,5 +1,8 @@
 //! What all formats of a snapshot have in common.
 
+/// The first bytes of a snapshot in kv's format. They tell it from etcd's.
+pub const MAGIC: &[u8; 8] = b"kvsnap\r\n";
+
 /// A snapshot is padded with zeros to a multiple of this many bytes.
 pub const BLOCK_BYTES: u64 = 512;
 

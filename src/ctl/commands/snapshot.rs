@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::{File, Metadata, OpenOptions, TryLockError};
-use std::io::{Seek, Write};
+use std::io::{Read, Seek, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -12,7 +12,7 @@ use aws_lc_rs::digest;
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use kv_api::etcdserverpb::SnapshotResponse;
-use kv_api::snapshot::{DIGEST_BYTES, has_digest};
+use kv_api::snapshot::{DIGEST_BYTES, MAGIC, has_digest};
 use kv_base::Reason;
 use kv_client::Responses;
 use kv_cmdline::{Exit, Failure, OWN, Voice, progress};
@@ -70,6 +70,7 @@ impl Snapshot {
             }
         };
         let version = save(Path::new(&path), format, context).await?;
+        let description = describe_format(Path::new(&path));
 
         let path = path.to_string_lossy();
         let mut text = format!("Snapshot saved at {path}");
@@ -78,8 +79,27 @@ impl Snapshot {
         }
         context
             .reporter()
-            .result(text, json!({ "path": path, "version": version }))
+            .result(text, json!({ "path": path, "version": version }))?;
+
+        if let Ok(description) = description
+            && progress::is_shown(context.voice)
+        {
+            kv_cmdline::remark(description);
+        }
+        Ok(())
     }
+}
+
+/// Names the format of a saved file. It need not be the requested one, because etcd always sends its own.
+fn describe_format(path: &Path) -> io::Result<&'static str> {
+    let mut head = [0; MAGIC.len()];
+    File::open(path)?.read_exact(&mut head)?;
+    Ok(match &head {
+        MAGIC => {
+            "The file has kv's format, which etcd cannot restore. For etcd's format, add --format=etcd."
+        }
+        _ => "The file has etcd's format, which both etcd and kv can restore.",
+    })
 }
 
 /// Downloads a snapshot to `path`. Returns the server's storage version.

@@ -18,13 +18,13 @@ use std::io;
 
 pub use export::{Export, Format, Walk};
 pub use import::Import;
+use kv_api::snapshot::MAGIC;
 use kv_base::tables::{Batch, Table};
 use kv_base::{Fault, Reason, tables};
 pub(super) use small::SmallTables;
 
 use crate::mvcc::Store;
 
-const MAGIC: &[u8; 8] = b"kvsnap\r\n";
 const FORMAT: u32 = 1;
 
 const HEADER: u8 = b'H';
