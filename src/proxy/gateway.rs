@@ -1,7 +1,7 @@
 //! `kv proxy gateway`: forwards TCP connections byte for byte.
 //!
 //! New connections go to the active endpoints round-robin, or by the priority and weight of their SRV records. An
-//! unreachable endpoint is skipped and retried later, without the client noticing. If no endpoint is reachable, the
+//! endpoint that has failed is tried last, until it accepts a connection again. If no endpoint is reachable, the
 //! client's connection is closed.
 
 use std::io;
@@ -34,6 +34,12 @@ struct Endpoint {
     /// The unresolved `host:port`, because the host's IP address can change.
     address: String,
     is_active: AtomicBool,
+}
+
+impl Endpoint {
+    fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::Relaxed)
+    }
 }
 
 struct Endpoints {
@@ -158,20 +164,13 @@ impl Endpoints {
         addresses.filter_map(named).collect()
     }
 
-    /// Connects to the first reachable endpoint, and deactivates those that fail.
+    /// Connects to the first reachable endpoint. The inactive ones are tried too: after a rolling restart, all are inactive.
     async fn dial(&self) -> Option<TcpStream> {
-        for endpoint in self.order() {
-            if !endpoint.is_active.load(Ordering::Relaxed) {
-                continue;
-            }
-            match connect(&endpoint.address).await {
-                Ok(stream) => return Some(stream),
-                Err(error) => {
-                    endpoint.is_active.store(false, Ordering::Relaxed);
-                    let address = &endpoint.address;
-                    let error = os_text(&error);
-                    warn!(address, interval = ?self.retry, error = %error, "deactivated endpoint");
-                }
+        let mut endpoints = self.order();
+        endpoints.sort_by_key(|endpoint| !endpoint.is_active());
+        for endpoint in endpoints {
+            if let Some(stream) = self.connect(endpoint).await {
+                return Some(stream);
             }
         }
         None
@@ -181,29 +180,30 @@ impl Endpoints {
     async fn retry_inactive(self: Arc<Endpoints>) {
         loop {
             tokio::time::sleep(self.retry).await;
-            let is_idle = |endpoint: &&Endpoint| !endpoint.is_active.load(Ordering::Relaxed);
-            for endpoint in self.all.iter().filter(is_idle) {
-                let address = &endpoint.address;
-                match connect(address).await {
-                    Ok(_) => {
-                        endpoint.is_active.store(true, Ordering::Relaxed);
-                        info!(address, "activated");
-                    }
-                    Err(error) => warn!(
-                        address,
-                        interval = ?self.retry,
-                        error = %os_text(&error),
-                        "failed to activate endpoint (stay inactive for another interval)"
-                    ),
-                }
+            for endpoint in self.all.iter().filter(|endpoint| !endpoint.is_active()) {
+                self.connect(endpoint).await;
             }
         }
     }
-}
 
-async fn connect(address: &str) -> io::Result<TcpStream> {
-    let connected = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await;
-    connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    /// Dials an endpoint, and logs if that changes its state.
+    async fn connect(&self, endpoint: &Endpoint) -> Option<TcpStream> {
+        let address = &endpoint.address;
+        let connected = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await;
+        let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+
+        let was_active = endpoint
+            .is_active
+            .swap(connected.is_ok(), Ordering::Relaxed);
+        match &connected {
+            Ok(_) if !was_active => warn!(address, "activated"),
+            Err(error) if was_active => {
+                warn!(address, interval = ?self.retry, error = %os_text(error), "deactivated endpoint");
+            }
+            _ => {}
+        }
+        connected.ok()
+    }
 }
 
 #[cfg(test)]
