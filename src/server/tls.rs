@@ -2,10 +2,10 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 
 use kv_base::{Reason, reason};
 use kv_metrics as metrics;
+use kv_net::tls::expiry::{self, CHECK_INTERVAL, DAY, seconds_until, warning};
 use kv_net::tls::{Acceptor, Endpoint, Options, make_certificate};
 use kv_net::{Dialer, Settings, Url};
 use kv_runtime::blocking::blocking;
@@ -13,14 +13,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::config::Config;
-
-const DAY: i64 = 24 * 3600;
-
-/// The interval between checks for expiring certificates and a changed cluster key. An operator waits for the log line.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The numbers of days before a certificate expires at which a warning is logged.
-const WARNINGS: [i64; 4] = [0, 1, 7, 30];
 
 /// The TLS configuration for incoming and outgoing connections. A listener without an acceptor does not accept TLS.
 #[derive(Clone, Default)]
@@ -81,20 +73,8 @@ impl Tls {
         }
     }
 
-    /// Returns the expiry time of each certificate in use, by file path.
-    fn expiry_times(&self) -> HashMap<String, SystemTime> {
-        let shown = [&self.client, &self.peer].into_iter().flatten();
-        let shown = shown.map(|acceptor| {
-            (
-                acceptor.options().cert_source().to_string(),
-                acceptor.until(),
-            )
-        });
-        let own = [self.dialer.certificate()].into_iter().flatten();
-        let expiry_times = shown.chain(own.map(|(path, until)| (path, Some(until))));
-        expiry_times
-            .filter_map(|(path, until)| Some((path, until?)))
-            .collect()
+    fn seconds_left(&self) -> HashMap<String, i64> {
+        expiry::seconds_left(self.client.iter().chain(&self.peer), &self.dialer)
     }
 
     /// The generations of the cluster key, as in `2,1`.
@@ -131,8 +111,8 @@ impl Tls {
             days.set(left as f64 / DAY as f64);
         }
 
-        for (path, until) in self.expiry_times() {
-            let days = seconds_until(until) as f64 / DAY as f64;
+        for (path, left) in self.seconds_left() {
+            let days = left as f64 / DAY as f64;
             metrics::CERTIFICATE_DAYS
                 .with_label_values(&[&path])
                 .set(days);
@@ -141,23 +121,19 @@ impl Tls {
 
     /// Warns about certificates that expire soon, and logs each step of a rotation, until `stop`.
     pub(crate) async fn watch(self, stop: CancellationToken) {
-        let mut warned = HashMap::new();
+        let mut warnings = expiry::Warnings::default();
         let mut clients = HashMap::new();
         let mut logged = None;
         while !stop.is_cancelled() {
             let tls = self.clone();
             // Reload on a blocking thread: the files may have changed since the last handshake.
-            let expiry_times = blocking(move || {
+            let reloaded = blocking(move || {
                 let acceptors = [&tls.client, &tls.peer].into_iter().flatten();
                 acceptors.for_each(|acceptor| acceptor.refresh());
-                tls.expiry_times()
+                tls.seconds_left()
             });
-            for (path, until) in expiry_times.await {
-                let left = seconds_until(until);
-                let due = warning(left);
-                if warned.insert(path.clone(), due) != Some(due) {
-                    warn_of(&path, left, due);
-                }
+            for (path, left) in reloaded.await {
+                warnings.check(&path, left);
             }
 
             let before = std::mem::take(&mut clients);
@@ -188,34 +164,6 @@ impl Tls {
             }
         }
     }
-}
-
-fn warn_of(path: &str, left: i64, due: Option<i64>) {
-    match due {
-        Some(0) => warn!(
-            path,
-            "TLS certificate has expired; replace the file, no restart is needed"
-        ),
-        Some(_) => warn!(
-            path,
-            "days-left" = left / DAY,
-            "TLS certificate expires soon; replace the file, no restart is needed"
-        ),
-        None => {}
-    }
-}
-
-fn seconds_until(time: SystemTime) -> i64 {
-    let seconds = |span: Duration| i64::try_from(span.as_secs()).unwrap_or(i64::MAX);
-    match time.duration_since(SystemTime::now()) {
-        Ok(left) => seconds(left),
-        Err(past) => -seconds(past.duration()),
-    }
-}
-
-/// Returns the smallest warning threshold, in days, that applies to a certificate that expires in `left` seconds.
-fn warning(left: i64) -> Option<i64> {
-    WARNINGS.into_iter().find(|days| left <= days * DAY)
 }
 
 /// The TLS options for clients or for peers, including the generated certificate with auto TLS.
@@ -325,25 +273,5 @@ impl Side {
     fn lacks_certificate<'a>(&self, urls: &'a [Url]) -> Option<&'a Url> {
         let is_missing = self.options.is_empty();
         urls.iter().find(|url| is_missing && url.is_secure())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn expiry_warnings_are_due_a_month_a_week_and_a_day_before() {
-        let cases = [
-            (31.0, None),
-            (30.0, Some(30)),
-            (7.1, Some(30)),
-            (6.9, Some(7)),
-            (0.5, Some(1)),
-            (-1.0, Some(0)),
-        ];
-        for (days, due) in cases {
-            assert_eq!(warning((days * DAY as f64) as i64), due, "{days}");
-        }
     }
 }

@@ -9,6 +9,7 @@ mod address;
 mod cluster_key;
 mod connect;
 mod errors;
+pub mod expiry;
 mod files;
 mod reloading;
 mod replace;
