@@ -39,6 +39,7 @@ mod namespace;
 mod node;
 mod outgoing;
 mod ranking;
+mod reachability;
 mod relay;
 mod trust;
 mod watch;
@@ -109,6 +110,8 @@ pub struct Config {
     pub ranks_endpoints: bool,
     /// If true, the client logs a warning for each failed attempt of a call.
     pub logs_failures: bool,
+    /// If true, the client logs when a server becomes reachable or unreachable.
+    pub logs_reachability: bool,
 }
 
 impl Config {
@@ -131,6 +134,7 @@ impl Config {
             trusted_urls: Vec::new(),
             ranks_endpoints: false,
             logs_failures: true,
+            logs_reachability: false,
         }
     }
 
@@ -205,6 +209,11 @@ impl Client {
     /// Returns the last connection error if no server is connected.
     pub fn problem(&self) -> Option<Problem> {
         self.channel.last_problem()
+    }
+
+    /// Returns each endpoint, and whether its server is reachable.
+    pub fn reachability(&self) -> Vec<(String, bool)> {
+        self.channel.reachability()
     }
 
     /// Returns a client for the same cluster with separate connections.

@@ -17,6 +17,7 @@ use tracing::{debug, info};
 use crate::Config;
 use crate::endpoint::{Connection, DIALING, Dialled, Endpoint, Keepalive, Problem};
 use crate::ranking::Ranking;
+use crate::reachability::Reachability;
 
 /// Timeout for one dial.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -57,7 +58,11 @@ impl Node {
         config: &Config,
         changed: &Arc<watch::Sender<()>>,
     ) -> Arc<Node> {
-        let slot = Arc::<Slot>::default();
+        let slot = Arc::new(Slot {
+            state: Mutex::default(),
+            ranking: Arc::default(),
+            reachability: Reachability::new(&endpoint.text, config.logs_reachability),
+        });
         let connector = Connector {
             endpoint: endpoint.clone(),
             keepalive: config.keepalive,
@@ -75,6 +80,10 @@ impl Node {
 
     pub(super) fn ranking(&self) -> &Arc<Ranking> {
         &self.slot.ranking
+    }
+
+    pub(super) fn reachability(&self) -> &Reachability {
+        &self.slot.reachability
     }
 
     /// Returns the connection if it is open.
@@ -113,11 +122,11 @@ enum Refusal {
 }
 
 /// The connection state that the task shares with its [`Node`].
-#[derive(Default)]
 struct Slot {
     /// The connection, or why there is none. Only the task writes it.
     state: Mutex<State>,
     ranking: Arc<Ranking>,
+    reachability: Reachability,
 }
 
 #[derive(Default)]
@@ -169,6 +178,7 @@ impl Connector {
             let problem = match self.dial().await {
                 Ok(dialled) => {
                     was_connected = true;
+                    self.slot.reachability.record_answer();
                     let since = Instant::now();
                     let reason = self.serve(dialled).await;
                     self.slot.state.lock().connection = None;
@@ -181,6 +191,9 @@ impl Connector {
                 }
                 Err(problem) => {
                     failures += 1;
+                    self.slot
+                        .reachability
+                        .record_failure(problem.kind, &problem.cause);
                     problem
                 }
             };

@@ -253,11 +253,12 @@ table! {
     // etcd exports the proxy's metrics from every server too.
     PROXY_WATCHERS: IntGauge = gauge("etcd_grpc_proxy_watchers_coalescing_total", "Watchers that the proxy serves from its own watches");
     PROXY_EVENTS: IntCounter = counter("etcd_grpc_proxy_events_coalescing_total", "Responses with events that the proxy did not have to receive, because watchers share a watch");
+    PROXY_REACHABLE: IntGaugeVec = gauges("kv_proxy_endpoint_up", "1 if the proxy reaches the member at this endpoint", &["endpoint"]);
     SCRAPES: IntCounterVec = counters("promhttp_metric_handler_requests_total", "Scrapes, by HTTP status", &["code"]);
     SCRAPES_IN_FLIGHT: IntGauge = gauge("promhttp_metric_handler_requests_in_flight", "Scrapes being answered");
 
     ["Only in kv"]
-    CERTIFICATE_DAYS: GaugeVec = reals("kv_tls_certificate_days_left", "Days until a certificate of this member expires", &["file"]);
+    CERTIFICATE_DAYS: GaugeVec = reals("kv_tls_certificate_days_left", "Days until a certificate of this member or proxy expires", &["file"]);
     CLIENT_CERTIFICATE_DAYS: GaugeVec = reals("kv_tls_client_certificate_days_left", "Days until the certificate of a client expires, if that is within a month", &["name"]);
     CLUSTER_KEY: IntGaugeVec = gauges("kv_cluster_key", "1 for the generations of the cluster key that this member trusts; the first one signs", &["generations"]);
     SHARED_CA: IntGauge = gauge("kv_tls_shared_ca", "1 if the peer port accepted the certificates of clients when this member started");
@@ -364,7 +365,13 @@ pub fn proxy_text() -> String {
     register_all();
     let mut families = REGISTRY.gather();
     families.retain(|family| {
-        let mut kinds = ["etcd_grpc_proxy_", "process_"].iter();
+        let mut kinds = [
+            "etcd_grpc_proxy_",
+            "kv_proxy_",
+            "kv_tls_certificate_",
+            "process_",
+        ]
+        .iter();
         kinds.any(|kind| family.name().starts_with(kind))
     });
     write(families)

@@ -12,6 +12,7 @@ use kv_metrics as metrics;
 use kv_net::RequestBody;
 use kv_net::rpc::body::answer;
 use kv_runtime::resource_usage;
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
@@ -42,6 +43,8 @@ pub(crate) struct Pages {
     pub(crate) browsers: BrowserFilter,
     /// Configuration for connecting to this proxy like a client, used by `/proxy/health`.
     pub(crate) itself: Option<Config>,
+    /// The endpoint that has last served `/metrics`.
+    pub(crate) scraped: Mutex<String>,
 }
 
 impl Pages {
@@ -64,7 +67,7 @@ impl Pages {
         match head.uri.path() {
             "/metrics" => self.metrics().await,
             "/proxy/metrics" => {
-                resource_usage::measure();
+                self.measure();
                 answer(StatusCode::OK, EXPOSITION, metrics::proxy_text())
             }
             "/health" => health(check(&self.client).await),
@@ -93,10 +96,33 @@ impl Pages {
         }
     }
 
-    /// Returns the metrics of the first member that responds.
+    fn measure(&self) {
+        resource_usage::measure();
+
+        // A sync may have removed endpoints.
+        metrics::PROXY_REACHABLE.reset();
+        for (endpoint, is_reachable) in self.client.reachability() {
+            let gauge = metrics::PROXY_REACHABLE.with_label_values(&[&endpoint]);
+            gauge.set(is_reachable.into());
+        }
+    }
+
+    /// Returns the metrics of the same member as long as it responds. Counters of different members give wrong rates.
     async fn metrics(&self) -> Response<Body> {
-        for member in self.client.servers() {
+        let scraped = self.scraped.lock().clone();
+        let mut members = self.client.servers();
+        // A scraper may give up before a silent member times out, and would then never get another one.
+        if self
+            .client
+            .reachability()
+            .contains(&(scraped.clone(), true))
+        {
+            members.sort_by_key(|member| member.text != scraped);
+        }
+
+        for member in members {
             if let Ok(found) = member.http_get("/metrics", SCRAPE_TIMEOUT).await {
+                *self.scraped.lock() = member.text;
                 return answer(StatusCode::OK, EXPOSITION, found.text() + "\n");
             }
         }

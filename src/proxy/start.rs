@@ -7,8 +7,11 @@ use std::time::Duration;
 use kv_base::Reason;
 use kv_client::{Client, Config, Keepalive};
 use kv_cmdline::{Failure, Voice};
+use kv_metrics as metrics;
 use kv_net::dns::SrvRecord;
+use kv_net::tls::expiry;
 use kv_net::{Bound, Dialer, Settings, Url, tls};
+use kv_runtime::blocking::blocking;
 use kv_runtime::signals::{ShutdownCause, Signals};
 use kv_runtime::telemetry::raw;
 use kv_runtime::threads::Threads;
@@ -188,6 +191,11 @@ async fn run(mut start: Start) -> Result<ShutdownCause, Failure> {
     if let Some(warning) = config.ignored_setting() {
         warn!("{warning}");
     }
+    let _certificates = task::spawn(
+        "certificates",
+        watch_certificates(tls.clone(), config.dialer.clone()),
+    );
+
     let client = Client::connect(config).await?;
     let stop = CancellationToken::new();
     let front = Arc::new(front(&start, client, stop.clone())?);
@@ -240,6 +248,26 @@ async fn run(mut start: Start) -> Result<ShutdownCause, Failure> {
         warn!("shutdown timeout: closing connections with requests in progress");
     }
     Ok(ending)
+}
+
+/// Warns of the proxy's certificates before they expire, and keeps their metric up to date.
+async fn watch_certificates(acceptor: Option<Arc<tls::Acceptor>>, dialer: Dialer) {
+    let mut warnings = expiry::Warnings::default();
+    loop {
+        let acceptor = acceptor.clone();
+        let dialer = dialer.clone();
+        let reloaded = blocking(move || {
+            acceptor.iter().for_each(|acceptor| acceptor.refresh());
+            expiry::seconds_left(&acceptor, &dialer)
+        });
+
+        for (path, left) in reloaded.await {
+            warnings.check(&path, left);
+            let days = metrics::CERTIFICATE_DAYS.with_label_values(&[&path]);
+            days.set(left as f64 / expiry::DAY as f64);
+        }
+        tokio::time::sleep(expiry::CHECK_INTERVAL).await;
+    }
 }
 
 /// Periodically updates the endpoints of all the proxy's cluster clients from the member list.
@@ -306,6 +334,7 @@ fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front
                 has_tls(start),
             ),
             itself,
+            scraped: Default::default(),
         },
         max_send: size_limit(start.max_send_bytes).unwrap_or(usize::MAX),
         max_receive,
@@ -348,6 +377,7 @@ fn upstream(start: &Start) -> Result<Config, Reason> {
     (config.dialer, config.tls) = Dialer::of_user(options)?;
     config.stream_window_bytes = body::STREAM_WINDOW_BYTES;
     config.ranks_endpoints = true;
+    config.logs_reachability = true;
     if !start.dial_keepalive_time.is_zero() {
         config.keepalive = Keepalive {
             interval: start.dial_keepalive_time,

@@ -111,7 +111,13 @@ impl Channel {
     pub(super) fn reopen(&self) -> Result<Channel, Error> {
         let nodes = self.nodes.load();
         let endpoints = nodes.iter().map(|node| node.endpoint.text.clone());
-        let channel = Channel::open_at(endpoints.collect(), &self.config)?;
+        // The first channel already logs the state of the same servers.
+        let config = Config {
+            logs_reachability: false,
+            ..self.config.clone()
+        };
+        let channel = Channel::open_at(endpoints.collect(), &config)?;
+
         // Copy the auth token. Without it, the server would take the user from the client certificate.
         *channel.token.write() = self.token.read().clone();
         Ok(channel)
@@ -252,13 +258,14 @@ impl Channel {
         best.map(|(_, connection)| connection)
     }
 
-    /// Returns the ranking of every endpoint, and its connection if it has one.
-    pub(super) fn servers(&self) -> Vec<(Arc<Ranking>, Option<Connection>)> {
-        let nodes = self.nodes.load();
-        let servers = nodes.iter();
-        servers
-            .map(|node| (node.ranking().clone(), node.usable()))
-            .collect()
+    pub(super) fn reachability(&self) -> Vec<(String, bool)> {
+        let state = |node: &Arc<Node>| {
+            (
+                node.endpoint.text.clone(),
+                node.reachability().is_reachable(),
+            )
+        };
+        self.nodes.load().iter().map(state).collect()
     }
 
     /// Resolves when a call that is safe to retry should move to a better server or connection. Never resolves for

@@ -1,5 +1,6 @@
 //! Probes the servers of a channel with Status calls, and updates their ranking.
 
+use std::io;
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use tonic::Status;
 use super::Channel;
 use super::calls::CallOptions;
 use crate::endpoint::Connection;
-use crate::ranking::{Health, PROBE_INTERVAL, Probe, Ranking, Ranks, compare};
+use crate::node::Node;
+use crate::ranking::{Health, PROBE_INTERVAL, Probe, Ranks, compare};
 
 /// A server that does not answer a probe within this time counts as unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,28 +39,47 @@ pub(super) async fn run(channel: Weak<Channel>) {
 
 /// A single server needs no ranking, but its connection must not be silent. A health check needs no user.
 async fn ping(channel: &Channel) {
-    for (ranking, connection) in channel.servers() {
-        ranking.set_ranks(&Ranks::default());
-        if let Some(connection) = connection {
+    for node in channel.nodes.load_full().iter() {
+        node.ranking().set_ranks(&Ranks::default());
+        if let Some(connection) = node.usable() {
             let options = CallOptions::default();
             let answer = channel.send_once::<()>(connection, Method::HealthCheck, &(), &options);
-            let _ = tokio::time::timeout(PROBE_TIMEOUT, answer).await;
+            wait_for_answer(node, answer).await;
         }
     }
 }
 
+/// Waits for the answer to a probe, and records whether the server is silent. An error of the connection is not recorded,
+/// because the next dial finds its cause.
+async fn wait_for_answer<T>(
+    node: &Node,
+    answer: impl Future<Output = Result<T, Status>>,
+) -> Option<Result<T, Status>> {
+    let answer = tokio::time::timeout(PROBE_TIMEOUT, answer).await.ok();
+    match &answer {
+        Some(Err(status)) if ApiError::from_status(status).is_none() => {}
+        Some(_) => node.reachability().record_answer(),
+        None => {
+            let cause = format!("no answer within {PROBE_TIMEOUT:?}");
+            node.reachability()
+                .record_failure(io::ErrorKind::TimedOut, &cause);
+        }
+    }
+    answer
+}
+
 async fn probe_all(channel: &Channel) {
-    let servers = channel.servers();
-    let found = servers.iter().map(|(ranking, connection)| async move {
-        match connection {
-            Some(connection) => probe(channel, ranking, connection.clone()).await,
+    let nodes = channel.nodes.load_full();
+    let found = nodes.iter().map(|node| async move {
+        match node.usable() {
+            Some(connection) => probe(channel, node, connection).await,
             None => unreachable_probe(),
         }
     });
 
     let all_ranks = compare(&join_all(found).await);
-    for ((ranking, _), ranks) in servers.iter().zip(&all_ranks) {
-        ranking.set_ranks(ranks);
+    for (node, ranks) in nodes.iter().zip(&all_ranks) {
+        node.ranking().set_ranks(ranks);
     }
 }
 
@@ -70,7 +91,7 @@ fn unreachable_probe() -> Probe {
     }
 }
 
-async fn probe(channel: &Channel, ranking: &Ranking, connection: Connection) -> Probe {
+async fn probe(channel: &Channel, node: &Node, connection: Connection) -> Probe {
     let start = Instant::now();
     let options = CallOptions {
         deadline: Some(start + PROBE_TIMEOUT),
@@ -82,19 +103,19 @@ async fn probe(channel: &Channel, ranking: &Ranking, connection: Connection) -> 
     let request = StatusRequest {};
     let answer = channel.send_once(connection, Method::Status, &request, &options);
 
-    let (health, leader_term) = match tokio::time::timeout(PROBE_TIMEOUT, answer).await {
-        Ok(Ok(status)) => read(&status),
-        Ok(Err(status)) if ApiError::from_status(&status) == Some(ApiError::NoLeader) => {
+    let (health, leader_term) = match wait_for_answer(node, answer).await {
+        Some(Ok(status)) => read(&status),
+        Some(Err(status)) if ApiError::from_status(&status) == Some(ApiError::NoLeader) => {
             (Health::Leaderless, None)
         }
-        Ok(Err(status)) if is_refusal(&status) => (Health::Healthy, None),
-        Ok(Err(_)) | Err(_) => return unreachable_probe(),
+        Some(Err(status)) if is_refusal(&status) => (Health::Healthy, None),
+        Some(Err(_)) | None => return unreachable_probe(),
     };
 
     Probe {
         health,
         leader_term,
-        latency_micros: ranking.record_latency(start.elapsed()),
+        latency_micros: node.ranking().record_latency(start.elapsed()),
     }
 }
 
