@@ -83,6 +83,7 @@ impl Plan {
 
         let settings = context.settings()?.clone();
         let cluster = Cluster::sample(&settings.config).await;
+        cluster.require_members()?;
         if cluster.runs_kv() {
             let text =
                 "This cluster already runs kv. To return to etcd, see `kv utl export --help`.";

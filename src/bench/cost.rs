@@ -121,6 +121,13 @@ async fn watch(
     ready: oneshot::Sender<()>,
     mut stopped: oneshot::Receiver<()>,
 ) -> Vec<Member> {
+    // The metrics of a proxy are those of one unknown member.
+    let are_proxies = join_all(endpoints.iter().map(Endpoint::is_proxy)).await;
+    let checked = endpoints.into_iter().zip(are_proxies);
+    let endpoints: Vec<Endpoint> = checked
+        .filter_map(|(endpoint, is_proxy)| (!is_proxy).then_some(endpoint))
+        .collect();
+
     let start = Instant::now();
     let member = |endpoint: &Endpoint| Member {
         endpoint: endpoint.text.clone(),

@@ -129,14 +129,20 @@ impl Console {
                 .cluster()
                 .list(MemberListRequest::default())
                 .await;
+            let newer = newer
+                .ok()
+                .filter(|newer| !kv_client::lists_proxies(&newer.members));
             list = newer.unwrap_or(list);
+
+            // A proxy's metrics need not be those of the member that has answered.
+            let has_proxy = !kv_doctor::find_proxies(&self.config).await.is_empty();
 
             let answering = list.header.unwrap_or_default().member_id;
             let members = list.members.iter().filter_map(|member| {
                 // For the member behind the only configured endpoint, use that endpoint instead of the member's client
                 // URL. The endpoint may be a tunnel, and the client URL unreachable.
                 let url = match &self.config.endpoints[..] {
-                    [given] if member.id == answering => given,
+                    [given] if member.id == answering && !has_proxy => given,
                     _ => member.client_urls.first()?,
                 };
                 Some((member.name.clone(), self.config.only(url).endpoint(url)))

@@ -88,6 +88,7 @@ pub(crate) async fn list(call: &Call) -> Result<Value> {
     let mut report = report(&cluster);
     report["revision"] = cluster.revision().into();
     report["leader"] = cluster.leader().and_then(values::id).into();
+    report["behind_proxy"] = cluster.is_behind_proxy().into();
     report["alarms"] = alarms.collect();
     report["members"] = members.into();
     Ok(report)

@@ -14,7 +14,8 @@ use kv_api::etcdserverpb::{
 };
 use kv_base::disk_space;
 use kv_client::history::Keys;
-use kv_client::{Cause, Client, Config, Endpoint, Metrics};
+use kv_client::{Cause, Client, Config, Endpoint, Metrics, lists_proxies};
+use kv_cmdline::Failure;
 use kv_cmdline::complete::keys::keys;
 use kv_net::tls::Summary;
 use kv_net::{Address, Dialer, Target, Url, tls};
@@ -93,6 +94,8 @@ pub struct Cluster {
     /// The member list from the first server that answered.
     pub members: Vec<Member>,
     pub nodes: Vec<MemberProbe>,
+    /// The endpoints that are proxies. Their status and metrics belong to arbitrary members.
+    pub proxies: Vec<MemberProbe>,
     pub alarms: Vec<AlarmMember>,
     /// The latency of a linearizable read, or its error if it works at no member.
     pub read: Option<Result<Duration, String>>,
@@ -407,7 +410,7 @@ impl Cluster {
         let given = config.endpoints.iter();
         let given = given.map(|endpoint| ask(endpoint.clone(), false));
         let others = async {
-            let members = members(config).await;
+            let (members, listing_proxies) = members(config).await;
             let given: BTreeSet<String> = config
                 .endpoints
                 .iter()
@@ -419,23 +422,63 @@ impl Cluster {
                 .collect();
             let others = urls.into_iter().map(|url| ask(url.clone(), true));
             let others = join_all(others).await;
-            (members, others)
+            (members, listing_proxies, others)
         };
 
-        let (mut nodes, (members, others)) = tokio::join!(join_all(given), others);
+        let (mut nodes, (members, listing_proxies, others), serving_proxies) =
+            tokio::join!(join_all(given), others, find_proxies(config));
+        let is_proxy = |node: &mut MemberProbe| {
+            listing_proxies.contains(&node.endpoint) || serving_proxies.contains(&node.endpoint)
+        };
+        let proxies = nodes.extract_if(.., is_proxy).collect();
         nodes.extend(others);
+
         let mut cluster = Cluster {
             members,
             nodes,
+            proxies,
             ..Cluster::default()
         };
         cluster.mark_advertised();
+
+        // Members that only the proxy can reach are not down.
+        if cluster.is_behind_proxy() {
+            cluster.members.clear();
+            cluster.nodes.clear();
+        }
         cluster
     }
 
-    /// Fetches status, metrics and alarms. This reads no keys, so it can run every second.
+    /// Returns true if a proxy has answered, but no member. Nothing is then known about the members.
+    pub fn is_behind_proxy(&self) -> bool {
+        !self.proxies.is_empty() && self.running().next().is_none()
+    }
+
+    /// Fails if the members are hidden behind a proxy.
+    pub fn require_members(&self) -> Result<(), Failure> {
+        if self.is_behind_proxy() {
+            return Err(crate::behind_proxy(&self.proxy_endpoints()));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn proxy_endpoints(&self) -> Vec<String> {
+        self.proxies
+            .iter()
+            .map(|proxy| proxy.endpoint.clone())
+            .collect()
+    }
+
+    /// Fetches status, metrics and alarms. This is cheap, so it can run every second.
     pub async fn sample(config: &Config) -> Cluster {
-        Cluster::ask_with_alarms(config, Depth::Metrics).await
+        let mut cluster = Cluster::ask_with_alarms(config, Depth::Metrics).await;
+
+        // A gateway or a tunnel leads to only one member. A read then shows that the others are up.
+        let sees_minority = 2 * cluster.alive().count() <= cluster.members.len();
+        if sees_minority && cluster.leader().is_some() {
+            cluster.read = read(config).await.ok().map(Ok);
+        }
+        cluster
     }
 
     async fn ask_with_alarms(config: &Config, depth: Depth) -> Cluster {
@@ -696,6 +739,10 @@ impl Cluster {
 
         let endpoints = self.nodes.iter().map(|node| &node.endpoint[..]);
         match answering {
+            0 if self.is_behind_proxy() => format!(
+                "The members cannot be seen through the proxy at {}.",
+                self.proxy_endpoints().join(", ")
+            ),
             0 => format!(
                 "No member can be queried at {}.",
                 Vec::from_iter(endpoints).join(", ")
@@ -713,7 +760,10 @@ impl Cluster {
 
     /// Returns the highest revision that any server reports.
     pub fn revision(&self) -> i64 {
-        let revisions = self.running().filter_map(MemberProbe::revision);
+        let revisions = self
+            .running()
+            .chain(&self.proxies)
+            .filter_map(MemberProbe::revision);
         revisions.max().unwrap_or_default()
     }
 
@@ -771,23 +821,36 @@ pub(crate) fn without_scheme(endpoint: &str) -> String {
     rest.trim_end_matches('/').to_string()
 }
 
-/// Returns the member list from the server that answers first. This needs no quorum.
-async fn members(config: &Config) -> Vec<Member> {
+/// Returns the configured endpoints that serve the page of a proxy.
+pub async fn find_proxies(config: &Config) -> Vec<String> {
+    let checks = config.endpoints.iter().map(async |text| {
+        let is_proxy = config.only(text).endpoint(text).is_proxy().await;
+        is_proxy.then(|| text.clone())
+    });
+    join_all(checks).await.into_iter().flatten().collect()
+}
+
+/// Returns the first list of real members, and the endpoints that have listed proxies until then. This needs no quorum.
+async fn members(config: &Config) -> (Vec<Member>, Vec<String>) {
     let list = async |endpoint: &String| {
         let request = MemberListRequest {
             linearizable: false,
         };
         let client = client_of(endpoint, config).await?;
-        client.cluster().list(request).await
+        let listed = client.cluster().list(request).await;
+        listed.map(|listed| (endpoint.clone(), listed.members))
     };
 
+    let mut proxies = Vec::new();
     let mut answers: FuturesUnordered<_> = config.endpoints.iter().map(list).collect();
     while let Some(answer) = answers.next().await {
-        if let Ok(answer) = answer {
-            return answer.members;
+        match answer {
+            Ok((endpoint, members)) if lists_proxies(&members) => proxies.push(endpoint),
+            Ok((_, members)) => return (members, proxies),
+            Err(_) => {}
         }
     }
-    Vec::new()
+    (Vec::new(), proxies)
 }
 
 /// Returns the path and a summary of the user's client certificate.

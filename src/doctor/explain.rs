@@ -88,7 +88,7 @@ fn space(cluster: &Cluster) -> Diagnostics {
     };
     if cluster.alive().any(|(_, status)| has_full_disk(status)) {
         text.push_str("\nA disk is nearly full. To find it:  kv doctor");
-    } else if cluster.alive().all(has_space) {
+    } else if cluster.alive().next().is_some() && cluster.alive().all(has_space) {
         text.push_str("\nThere is enough space again. To allow writes:  kv ctl alarm disarm");
     }
     Diagnostics::new(text).with("REVISION", cluster.revision())
@@ -135,6 +135,10 @@ async fn users(client: &Client) -> kv_client::Result<Diagnostics> {
 
 /// Reports which members respond, and their roles.
 fn members(cluster: &Cluster) -> Diagnostics {
+    if cluster.is_behind_proxy() {
+        return Diagnostics::new(cluster.summary() + " Its log shows which of them it reaches.");
+    }
+
     let alive = cluster.alive().map(|(node, status)| {
         let id = node.id().unwrap_or_default();
         let role = match status.leader {

@@ -12,10 +12,19 @@ mod rules;
 
 pub use archive::examine_archive;
 pub use cluster::{Cluster, peer_objection};
-pub use cluster::{MemberProbe, logged_in, probe};
+pub use cluster::{MemberProbe, find_proxies, logged_in, probe};
 pub use explain::explain;
+use kv_cmdline::Failure;
 pub use load::Load;
 pub use rules::{Finding, Level, examine, to_json};
+
+/// Returns the error of a command that is about members, and has reached a proxy at `endpoints`.
+pub fn behind_proxy(endpoints: &[String]) -> Failure {
+    Failure::error(format!(
+        "the members cannot be seen through the proxy at {}; pass their own addresses in --endpoints",
+        endpoints.join(", ")
+    ))
+}
 
 /// Formats a database size from a Status response.
 pub fn size(bytes: i64) -> String {

@@ -22,6 +22,7 @@ export function health({ data, error }) {
   const down = data.members.filter(({ role }) => role === "unreachable").length;
   const lagging = data.members.find(({ lag }) => lag >= NOTABLE_LAG);
   const problems = data.findings.filter(({ level }) => level !== "note");
+  if (data.behind_proxy) return problems.length ? { tone: "bad", text: count(problems.length, "problem") } : { tone: "", text: "Through a proxy" };
   const tone = !data.leader || problems.some(({ level }) => level === "broken") ? "bad" : "warn";
   if (down) return { tone, text: `${count(down, "member")} down` };
   if (!data.leader) return { tone, text: "No leader" };
@@ -184,20 +185,19 @@ export function Members({ cluster }) {
   const disarm = manage && html`<${Button} onClick=${() => dialog.set(html`<${Disarm} />`)}>Clear alarms…<//>`;
   return html`
     <${Header} title="Members">
-      ${manage && data?.revision && html`<${Button} onClick=${() => dialog.set(html`<${Compact} newest=${data.revision} />`)}>Compact…<//>`}
+      ${manage && data?.revision > 0 && html`<${Button} onClick=${() => dialog.set(html`<${Compact} newest=${data.revision} />`)}>Compact…<//>`}
     <//>
     <div class="content stack">
       <${Pending} error=${error} ready=${data} />
       ${data && html`
         <p class="summary"><span class="dot ${health(cluster).tone}" />${error && "Last known state: "}${data.summary}</p>
-        <${Table} label="Members" kind="members" headings=${headings.filter(Boolean)}>
-          ${data.members.map((member) => html`<${Member} key=${member.id} member=${member} manage=${manage} tls=${tls} />`)}
-        <//>
+        ${!data.behind_proxy && html`
+          <${Table} label="Members" kind="members" headings=${headings.filter(Boolean)}>
+            ${data.members.map((member) => html`<${Member} key=${member.id} member=${member} manage=${manage} tls=${tls} />`)}
+          <//>`}
         ${data.links && html`<${Links} links=${data.links} />`}
         ${data.findings.length > 0 && html`<div class="section-head"><h2>Findings</h2>${data.alarms.some(({ fence }) => !fence) && disarm}</div>`}
         <${Findings} findings=${data.findings} />
-        <h2>Last hour</h2>
-        <${Charts} />
-        <${Checks} />`}
+        ${!data.behind_proxy && html`<h2>Last hour</h2><${Charts} /><${Checks} />`}`}
     </div>`;
 }

@@ -12,8 +12,8 @@ use serde_json::Value;
 /// Find problems of the cluster, with evidence and a fix for each
 ///
 /// It checks all members, which it finds through those in --endpoints, and changes nothing. Each member reads all of its
-/// data once, to compare it with the others. The exit code is 1 if something is broken, and 0 if there are only risks
-/// and notes.
+/// data once, to compare it with the others. The exit code is 1 if something is broken or a proxy hides the members, and
+/// 0 if there are only risks and notes.
 #[derive(Debug, Args)]
 #[command(override_usage = "doctor")]
 pub(crate) struct Doctor {
@@ -67,7 +67,9 @@ impl Doctor {
         }
 
         let is_broken = |(_, finding): &(_, Finding)| finding.level == Level::Broken;
-        Failure::reported_if(report.findings.iter().any(is_broken))
+        Failure::reported_if(
+            report.cluster.is_behind_proxy() || report.findings.iter().any(is_broken),
+        )
     }
 }
 

@@ -8,8 +8,8 @@ use kv_api::etcdserverpb::{
     AlarmRequest, AlarmType, HashKvRequest, HashKvResponse, Member, MemberListRequest,
     StatusRequest, StatusResponse,
 };
-use kv_client::Client;
-use kv_cmdline::{Failure, Format, Grid, progress};
+use kv_client::{Client, lists_proxies};
+use kv_cmdline::{Failure, Format, Grid, Voice, progress};
 use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render, list_or_null};
 use kv_runtime::task;
@@ -82,6 +82,11 @@ pub(crate) async fn endpoints(
     context: &mut Context,
 ) -> Result<Vec<String>, Failure> {
     if !cluster {
+        warn_of_proxies(
+            context,
+            "this concerns only one member, which the proxy chooses",
+        )
+        .await?;
         return Ok(context.endpoints_config().await?.endpoints);
     }
 
@@ -93,10 +98,28 @@ pub(crate) async fn endpoints(
         Failure::from(error).context("failed to fetch endpoints from etcd cluster member list")
     })?;
 
+    if context.voice == Voice::Own && lists_proxies(&members.members) {
+        return Err(kv_doctor::behind_proxy(
+            &context.settings()?.config.endpoints,
+        ));
+    }
+    warn_of_proxies(context, "the members are contacted at their own addresses").await?;
+
     let members = members.members.into_iter();
     let urls: Vec<_> = members.flat_map(|member| member.client_urls).collect();
     context.trust_if_local(&urls);
     Ok(urls)
+}
+
+async fn warn_of_proxies(context: &mut Context, consequence: &str) -> Result<(), Failure> {
+    if context.voice == Voice::Own {
+        for proxy in kv_doctor::find_proxies(&context.endpoints_config().await?).await {
+            kv_cmdline::remark(format_args!(
+                "Warning: {proxy} is a proxy, so {consequence}."
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Probes all endpoints concurrently, and reports them in the order in which they answer.

@@ -7,6 +7,7 @@ use kv_api::etcdserverpb::{
     Member as MemberRecord, MemberAddRequest, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, ResponseHeader,
 };
+use kv_client::lists_proxies;
 use kv_cmdline::{Failure, Format, Grid, Voice};
 use kv_net::Url;
 use kv_online::Context;
@@ -172,6 +173,12 @@ impl List {
         let linearizable = !is_serializable(&self.consistency)?;
         let cluster = context.client().await?.cluster();
         let response = cluster.list(MemberListRequest { linearizable }).await?;
+
+        if context.voice == Voice::Own && lists_proxies(&response.members) {
+            kv_cmdline::remark(
+                "Warning: the endpoint is a proxy, which lists proxies instead of members.",
+            );
+        }
         context.print(&Reply(&response))
     }
 }
@@ -197,6 +204,10 @@ pub(crate) async fn member_id(
     let cluster = context.client().await?.cluster();
     let list = cluster.list(MemberListRequest { linearizable: true });
     let members = list.await?.members;
+    if lists_proxies(&members) {
+        let endpoints = &context.settings()?.config.endpoints;
+        return id.map_err(|_| kv_doctor::behind_proxy(endpoints));
+    }
     choose(word, id.ok(), &members).map_err(Failure::args)
 }
 

@@ -28,6 +28,7 @@ impl MoveLeader {
         if context.voice == Voice::Own {
             // Only the leader accepts the request. It need not be in `--endpoints`, and other members may be down.
             let cluster = Cluster::fetch_status(&config).await;
+            cluster.require_members()?;
             let mut nodes = cluster.alive().map(|(node, _)| node);
             if let Some(leader) = nodes.find(|node| node.id() == cluster.leader()) {
                 endpoints = vec![leader.endpoint.clone()];

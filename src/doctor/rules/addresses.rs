@@ -423,3 +423,31 @@ pub(crate) fn clock(cluster: &Cluster) -> Vec<Finding> {
         ))
     })
 }
+
+/// Reports only what a client of the proxy can see: whether a read works, and the alarms.
+pub(crate) fn proxy(cluster: &Cluster) -> Vec<Finding> {
+    let report = |node: &MemberProbe| {
+        let (level, evidence) = match (&node.status, &node.read, cluster.alarms.first()) {
+            (None, ..) if node.refuses() => (Level::Note, node.problem.clone()),
+            (None, ..) => (
+                Level::Broken,
+                format!("a call through it fails: {}", node.problem),
+            ),
+            (_, Some(Err(error)), _) => {
+                (Level::Broken, format!("a read through it fails: {error}"))
+            }
+            (.., Some(alarm)) => (
+                Level::Broken,
+                format!("the cluster has the alarm {}", alarm.alarm().as_str_name()),
+            ),
+            _ => (Level::Note, "at least one member answers through it".into()),
+        };
+        finding(
+            level,
+            format!("{} is a proxy, not a member", node.endpoint),
+            evidence,
+            "Pass the members' own addresses in --endpoints. The proxy's log shows which of them it reaches.",
+        )
+    };
+    cluster.proxies.iter().map(report).collect()
+}

@@ -70,6 +70,7 @@ type Rule = fn(&Cluster) -> Vec<Finding>;
 /// before their consequences.
 pub(crate) const RULES: &[(&str, Rule)] = &[
     ("clusters-differ", consensus::clusters_differ),
+    ("proxy", addresses::proxy),
     ("tls", addresses::tls),
     ("unknown-caller", addresses::unknown_caller),
     ("peer-certificates", addresses::peer_certificates),
@@ -146,6 +147,10 @@ pub fn examine(cluster: &Cluster) -> Vec<(&'static str, Finding)> {
     // The other rules assume one cluster. Their advice could delete the only copy of some writes.
     if let Some(("clusters-differ", _)) = found.first() {
         found.truncate(1);
+    }
+
+    if cluster.is_behind_proxy() {
+        found.retain(|(name, _)| *name == "proxy");
     }
 
     found.sort_by_key(|(_, finding)| finding.level);

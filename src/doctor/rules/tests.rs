@@ -468,6 +468,9 @@ fn each_rule_detects_its_condition() {
             status(c, 0).db_size_in_use = 1900 << 20;
         }),
         (&["unused-space"], |c| status(c, 0).db_size_in_use = 1 << 20),
+        (&["proxy"], |c| {
+            c.proxies = c.nodes.drain(..).take(1).collect()
+        }),
         (&["single-member"], |c| {
             c.members.truncate(1);
             c.nodes.truncate(1);

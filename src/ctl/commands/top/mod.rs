@@ -67,6 +67,12 @@ impl Top {
         let is_live = fits_screen && terminal.is_some() && context.is_interactive();
         if !is_live {
             let cluster = Cluster::sample(&logged_in(&config).await).await;
+            if changes.is_none() {
+                cluster.require_members()?;
+            } else if cluster.is_behind_proxy() {
+                kv_cmdline::remark(cluster.summary());
+            }
+
             let sheets = self.sheets(&cluster, changes.as_ref());
             let json = sheets.iter().map(|sheet| (sheet.name, sheet.json()));
             return context
@@ -87,6 +93,9 @@ impl Top {
         loop {
             let cluster;
             (cluster, login) = poll(config, login).await;
+            if changes.is_none() {
+                cluster.require_members()?;
+            }
 
             // The last column stays free, because the code that clears the rest of a line would erase it.
             let terminal = Terminal::output().map(|terminal| Terminal {
@@ -101,7 +110,7 @@ impl Top {
 
     /// Returns the members, and then the busiest prefixes and clients.
     fn sheets(&self, cluster: &Cluster, changes: Option<&Changes>) -> Vec<Sheet> {
-        let mut sheets = vec![members(cluster)];
+        let mut sheets = Vec::from_iter((!cluster.is_behind_proxy()).then(|| members(cluster)));
         let clients = Some(clients(cluster)).filter(|sheet| !sheet.rows.is_empty());
         for mut sheet in changes.map(Changes::take).into_iter().chain(clients) {
             if self.limit > 0 {
