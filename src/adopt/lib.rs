@@ -49,7 +49,10 @@ fn run(args: &[OsString]) -> Result<(), Failure> {
     };
     let mut context = Context::new(Voice::Own, &line);
     match command {
-        Command::Plan(plan) => driver::block_on(plan.run(&mut context)),
+        Command::Plan(plan) => {
+            let outcome = driver::block_on(plan.run(&mut context));
+            outcome.map_err(|failure| failure.with_connection_flags(context.connection_flags()))
+        }
         Command::Check(check) => driver::block_on(check.run(&globals, context.reporter())),
         Command::Follow(follow) => driver::block_on(follow.run(&mut context)),
     }

@@ -112,14 +112,17 @@ impl Plan {
         }
 
         problems.extend(own_certificate_problem(&settings.config));
+        let flags = context.connection_flags();
         if cluster.leader().is_none() {
-            problems.push("The cluster has no leader; run `kv doctor`.".into());
+            problems.push(format!(
+                "The cluster has no leader; run `kv doctor{flags}`."
+            ));
         }
         let mut alarms = cluster.alarms.iter();
         if alarms.any(|alarm| alarm.alarm() != AlarmType::None) {
-            problems.push(
-                "An alarm is raised, and would also block writes to kv; run `kv doctor`.".into(),
-            );
+            problems.push(format!(
+                "An alarm is raised, and would also block writes to kv; run `kv doctor{flags}`."
+            ));
         }
 
         if problems.is_empty() {

@@ -117,7 +117,10 @@ fn run(args: &[OsString]) -> std::result::Result<(), Failure> {
     let Some(Program { command, .. }) = driver::read(&line, parse::check_extra_words)? else {
         return Ok(());
     };
-    driver::block_on(command.run(&mut Context::new(Voice::Own, &line)))
+
+    let mut context = Context::new(Voice::Own, &line);
+    let outcome = driver::block_on(command.run(&mut context));
+    outcome.map_err(|failure| failure.with_connection_flags(context.connection_flags()))
 }
 
 // The arguments of the commands that read or write data.

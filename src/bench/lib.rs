@@ -35,6 +35,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 use kv_cmdline::parse::Line;
 use kv_cmdline::{Exit, Failure, Voice, about, driver, help, parse};
+use kv_online::Context;
 use kv_runtime::task;
 use tokio::runtime::Builder;
 
@@ -119,7 +120,13 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     if voice == Voice::Own && has_only_flags {
         line.lacks_command = false;
     }
-    end(voice, run(voice, &line))
+
+    let flags = Context::new(voice, &line).connection_flags();
+    let outcome = run(voice, &line);
+    end(
+        voice,
+        outcome.map_err(|failure| failure.with_connection_flags(flags)),
+    )
 }
 
 /// Reports a usage error. etcd's tool prints it twice and exits with 255.

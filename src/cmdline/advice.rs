@@ -143,7 +143,7 @@ pub fn for_cause(cause: Cause) -> Option<String> {
         }
         Api(Corrupt) => {
             "Members have different data, so the cluster rejects writes. To find and replace the wrong one:  kv doctor\n\
-             `kv adopt follow` blocks writes with the same alarm. kv doctor shows that too."
+             `kv adopt follow` blocks writes with the same alarm. The doctor shows that too."
         }
         // Errors caused by the request.
         Api(LeaseNotFound) => {

@@ -51,7 +51,9 @@ pub struct Failure {
     /// Printed after the error line, such as the usage for an invalid command line.
     pub advice: String,
     /// Diagnostics about the cause.
-    pub diagnostics: Diagnostics,
+    pub diagnostics: Box<Diagnostics>,
+    /// The flags with which the suggested commands address the cluster of the failed command.
+    pub connection_flags: String,
     /// Selects the advice and the diagnostics.
     pub cause: Option<Cause>,
 }
@@ -78,7 +80,8 @@ impl Failure {
             exit,
             message: None,
             advice: String::new(),
-            diagnostics: Diagnostics::default(),
+            diagnostics: Box::default(),
+            connection_flags: String::new(),
             cause: None,
         }
     }
@@ -124,8 +127,15 @@ impl Failure {
     }
 
     pub fn with_diagnostics(mut self, diagnostics: Diagnostics) -> Failure {
-        self.diagnostics = diagnostics;
+        *self.diagnostics = diagnostics;
         self
+    }
+
+    pub fn with_connection_flags(self, connection_flags: String) -> Failure {
+        Failure {
+            connection_flags,
+            ..self
+        }
     }
 
     /// Adds a paragraph that only `kv` prints.
@@ -155,8 +165,8 @@ impl From<history::Error> for Failure {
             history::Error::Client(error) => error.into(),
             history::Error::Watch(_, refusal) => Failure::caused(refusal.map(Cause::Api), error),
             history::Error::NoTimes | history::Error::TooEarly => {
-                let advice = "\n  Use a revision instead. To list the latest revisions:  kv log\n";
-                Failure::caused(None, error).with_advice(advice.into())
+                let hint = "Use a revision instead. To list the latest revisions:  kv log";
+                Failure::caused(None, error).with_hint(hint)
             }
             _ => Failure::caused(None, error),
         }

@@ -24,6 +24,7 @@ pub mod help;
 pub mod parse;
 mod password;
 pub mod progress;
+pub mod suggestion;
 mod voice;
 
 use std::fmt::Display;
@@ -58,9 +59,10 @@ pub fn print_error(voice: Voice, failure: &Failure) {
         return;
     };
 
-    let mut text = format!("Error: {message}\n{}", failure.advice);
+    let addressed = |text: String| suggestion::with_flags(&text, &failure.connection_flags);
+    let mut text = addressed(format!("Error: {message}\n")) + &failure.advice;
     if voice == Voice::Own {
-        text.push_str(&advice::paragraph(failure));
+        text.push_str(&addressed(advice::paragraph(failure)));
         text = terminal::escape_controls(&text);
         let label = Terminal::paint(Terminal::errors(), Colour::Error, "Error:");
         text = terminal::wrap(&text, Terminal::errors()).replacen("Error:", &label, 1);

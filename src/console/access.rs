@@ -81,6 +81,7 @@ pub(crate) async fn session(call: &Call) -> Result<Value> {
     Ok(json!({
         "write": call.is_writable,
         "endpoints": call.config.endpoints,
+        "connection_flags": call.connection_flags,
         "cluster": header.and_then(|header| id(header.cluster_id)),
         "origins": is_kv,
         "auth": has_auth,

@@ -108,6 +108,7 @@ pub(crate) struct Call {
     /// The gRPC client for this API call. Both `client` and `config` carry the user's credentials.
     pub(crate) client: Client,
     pub(crate) config: Config,
+    pub(crate) connection_flags: String,
     pub(crate) is_writable: bool,
     pub(crate) charts: Arc<Charts>,
     pub(crate) undo_progress: Arc<UndoProgress>,

@@ -59,6 +59,8 @@ pub struct Console {
     /// The secret that each call must present.
     token: String,
     config: Config,
+    /// The flags for the commands that the page suggests.
+    connection_flags: String,
     /// The client that all calls share. The lock lets only one call replace it after a disconnection.
     client: Mutex<Client>,
     is_writable: bool,
@@ -96,10 +98,17 @@ impl kv_net::Service for Console {
 }
 
 impl Console {
-    pub fn new(token: String, config: Config, client: Client, is_writable: bool) -> Console {
+    pub fn new(
+        token: String,
+        config: Config,
+        connection_flags: String,
+        client: Client,
+        is_writable: bool,
+    ) -> Console {
         Console {
             token,
             config,
+            connection_flags,
             client: Mutex::new(client),
             is_writable,
             charts: Arc::default(),
@@ -210,6 +219,7 @@ impl Console {
             params: Params::parse(&read_body(body).await?)?,
             client: self.client(),
             config: self.config.clone(),
+            connection_flags: self.connection_flags.clone(),
             is_writable: self.is_writable,
             charts: self.charts.clone(),
             undo_progress: self.undo_progress.clone(),

@@ -51,8 +51,10 @@ async fn query(call: &Call, ask: impl AsyncFn(&Config) -> Cluster) -> Result<(Cl
     Ok((ask(&second).await, second))
 }
 
-fn report(cluster: &Cluster) -> Value {
-    kv_doctor::to_json(cluster, &kv_doctor::examine(cluster))
+fn report(cluster: &Cluster, call: &Call) -> Value {
+    let mut findings = kv_doctor::examine(cluster);
+    kv_doctor::add_flags(&mut findings, &call.connection_flags);
+    kv_doctor::to_json(cluster, &findings)
 }
 
 pub(crate) async fn list(call: &Call) -> Result<Value> {
@@ -85,7 +87,7 @@ pub(crate) async fn list(call: &Call) -> Result<Value> {
         json!({ "member": values::id(id), "name": cluster.name(id), "type": kind, "fence": Fence::of(alarm).is_some() })
     });
 
-    let mut report = report(&cluster);
+    let mut report = report(&cluster, call);
     report["revision"] = cluster.revision().into();
     report["leader"] = cluster.leader().and_then(values::id).into();
     report["behind_proxy"] = cluster.is_behind_proxy().into();
@@ -153,7 +155,7 @@ pub(crate) async fn doctor(call: &Call) -> Result<Value> {
     if call.params.compare == Some(true) {
         cluster.compare(&config).await;
     }
-    Ok(report(&cluster))
+    Ok(report(&cluster, call))
 }
 
 pub(crate) async fn move_leader(call: &Call) -> Result<Value> {
@@ -164,8 +166,7 @@ pub(crate) async fn move_leader(call: &Call) -> Result<Value> {
         .alive()
         .find(|(node, _)| node.id() == cluster.leader())
     else {
-        let message =
-            "the cluster has no leader, or the console cannot connect to it; try kv move-leader";
+        let message = "the cluster has no leader, or the console cannot connect to it; check the list of members";
         return Err(Error::new(Code::Unavailable, message));
     };
 

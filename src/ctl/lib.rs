@@ -198,6 +198,7 @@ fn run_command(voice: Voice, line: &parse::Line<'_>) -> Result<(), Failure> {
             (outcome, _) => outcome,
         }
     })
+    .map_err(|failure| failure.with_connection_flags(context.connection_flags()))
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ pub use cluster::{MemberProbe, find_proxies, logged_in, probe};
 pub use explain::explain;
 use kv_cmdline::Failure;
 pub use load::Load;
-pub use rules::{Finding, Level, examine, to_json};
+pub use rules::{Finding, Level, add_flags, examine, to_json};
 
 /// Returns the error of a command that is about members, and has reached a proxy at `endpoints`.
 pub fn behind_proxy(endpoints: &[String]) -> Failure {

@@ -130,7 +130,10 @@ impl Side {
     pub async fn lost(&self) -> Stop {
         loop {
             if let Some(problem) = self.client.problem() {
-                return Stop::retry(Failure::caused(problem.known, problem.cause).context(self));
+                return Stop::retry(at_endpoint(
+                    &self.endpoint,
+                    Failure::caused(problem.known, problem.cause),
+                ));
             }
             tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
         }
@@ -300,9 +303,15 @@ fn probe(revision: i64) -> RangeRequest {
     Keys::one(&[0]).count_at(revision)
 }
 
+/// Names the endpoint in the error and in the commands that it suggests, because a migration has two clusters.
+fn at_endpoint(endpoint: &str, failure: Failure) -> Failure {
+    let flags = format!(" --endpoints={}", kv_text::quote_for_shell(endpoint));
+    failure.context(endpoint).with_connection_flags(flags)
+}
+
 fn stop(endpoint: &str, error: &kv_client::Error) -> Stop {
     use Code::*;
-    let reason = Failure::from(error.clone()).context(endpoint);
+    let reason = at_endpoint(endpoint, error.clone().into());
     match error.code() {
         Unavailable | DeadlineExceeded | Cancelled | Aborted | Unknown | Internal => {
             Stop::Retry(reason)

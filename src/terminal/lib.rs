@@ -128,11 +128,14 @@ pub fn wrap(text: &str, terminal: Option<Terminal>) -> String {
 /// Wraps lines at `width`.
 ///
 /// The text after a colon and two spaces is a command. If the line is too long, the command gets its own line, and is
-/// never broken, so that it can be copied.
+/// never broken, so that it can be copied. Neither is a line that is a command with flags: its first part alone could
+/// change another cluster.
 pub fn fit(text: &str, width: usize) -> String {
     let mut out = String::new();
     for line in text.lines() {
+        let is_command = line.trim_start().starts_with("kv ctl ") && line.contains(" --");
         match line.split_once(":  ") {
+            None if is_command => out.push_str(&format!("{line}\n")),
             Some((label, command)) if line.chars().count() > width => {
                 fit_line(&format!("{label}:"), width, &mut out);
                 let margin = &line[..line.len() - line.trim_start().len()];

@@ -204,7 +204,7 @@ impl Renewer {
         if timeout(EXPIRED_AFTER, &mut renewed).await.is_err() {
             kv_cmdline::remark(format_args!(
                 "Cannot renew the leases of {target}: some have probably expired since the cut-over. Restart its leader, \
-                 or run `kv ctl move-leader` there: a new leader resets all leases. Waiting."
+                 or run `kv ctl move-leader MEMBER --endpoints={target}`: a new leader resets all leases. Waiting."
             ));
             renewed.await.ok();
         }

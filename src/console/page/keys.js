@@ -7,7 +7,7 @@ import { DeletePrefix, NewKey } from "./edit.js";
 import { clip, count, number } from "./format.js";
 import { KeyPane } from "./key.js";
 import { dialog, go, link, route, separator, session, setParams } from "./state.js";
-import { Breadcrumbs, Button, Choice, Empty, Filter, Header, Icon, More, Pending, Share } from "./ui.js";
+import { Breadcrumbs, Button, Choice, Command, Empty, Filter, Header, Icon, More, Pending, Share } from "./ui.js";
 
 const BATCH = 200;
 
@@ -124,7 +124,7 @@ function Browser({ prefix }) {
           ${denied && html`<${Readable} />`}
           ${!params.search && tree.complete && !tree.items.length && html`
             <${Empty} icon="folder" title=${prefix ? "This folder is empty" : "No keys yet"}>
-              ${prefix ? "If its keys were deleted, you can undo that in the recent changes." : html`Create one with <code>kv put KEY VALUE</code>.`}
+              ${prefix ? "If its keys were deleted, you can undo that in the recent changes." : html`Create one with <${Command} text="kv put KEY VALUE" />.`}
             <//>`}
         </div>
         <div class="tree-foot">

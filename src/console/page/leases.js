@@ -4,7 +4,7 @@ import { html, useMemo, useState } from "./preact.js";
 import { useCall } from "./api.js";
 import { clip, count, duration } from "./format.js";
 import { link, route } from "./state.js";
-import { Button, Empty, Facts, Header, Icon, Meter, Pending, Table, keyLink, useNow } from "./ui.js";
+import { Button, Command, Empty, Facts, Header, Icon, Meter, Pending, Table, keyLink, useNow } from "./ui.js";
 
 /** Clients renew their leases, so the countdown on the page is corrected this often. */
 const POLL_MS = 5000;
@@ -51,7 +51,7 @@ function List() {
     <${Pending} error=${error} ready=${data} />
     ${data?.total === 0 && html`
       <${Empty} icon="leases" title="No leases">
-        A lease deletes its keys when it expires. Create one with <code>kv put KEY VALUE --ttl=60</code>.
+        A lease deletes its keys when it expires. Create one with <${Command} text="kv put KEY VALUE --ttl=60" />.
       <//>`}
     ${data?.total > 0 && html`
       <${Table} label="Leases" kind="leases" headings=${["Keys", "Lease", "Remaining", "Granted for"]}>

@@ -3,7 +3,7 @@
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./preact.js";
 import { isTemporary, reload } from "./api.js";
 import { ago, capitalize, clip, dateTime, folderOf, segments } from "./format.js";
-import { bookmarks, dialog, link, separator, toast } from "./state.js";
+import { bookmarks, dialog, link, separator, session, toast } from "./state.js";
 
 const CIRCLE = "M8 1.75a6.25 6.25 0 1 0 0 12.5 6.25 6.25 0 0 0 0-12.5";
 
@@ -293,3 +293,6 @@ export function Share({ target }) {
       onClick=${() => bookmarks.set(marked ? others : [...all, target])} />
     <${Button} icon="link" label="Copy link" onClick=${() => copy(location.href, "link")} />`;
 }
+
+/** Suggests a command, with the flags that select this cluster. */
+export const Command = ({ text }) => html`<code>${text}${session.get().connection_flags}</code>`;

@@ -5,7 +5,7 @@ import { call, useAction, useCall } from "./api.js";
 import { RevisionDiff } from "./diff.js";
 import { clip, count, dateTime, number } from "./format.js";
 import { dialog, session } from "./state.js";
-import { Author, Badge, Button, Dialog, Disclosure, Kind, Notice, Pending, Scope, finish } from "./ui.js";
+import { Author, Badge, Button, Command, Dialog, Disclosure, Kind, Notice, Pending, Scope, finish } from "./ui.js";
 
 /**
  * Opens the plan for a `target`. It has a `key` or a `prefix`, and the revision to `revert` or to return `to`.
@@ -86,7 +86,7 @@ function Attempt({ target, origin, retry }) {
 }
 
 function ReadOnly() {
-  return html`<${Notice}><p>The console is read-only. To apply this plan, start it with <code>kv console --write</code>.</p><//>`;
+  return html`<${Notice}><p>The console is read-only. To apply this plan, start it with <${Command} text="kv console --write" />.</p><//>`;
 }
 
 /** Asks for the revision or time to which a prefix returns. */

@@ -4,7 +4,7 @@ import { html } from "./preact.js";
 import { usePages, usePrefix } from "./api.js";
 import { bytes, clip, count, number, percent } from "./format.js";
 import { link, route, separator } from "./state.js";
-import { Breadcrumbs, Empty, Facts, Header, Icon, Meter, More, Pending, Table, keyLink } from "./ui.js";
+import { Breadcrumbs, Command, Empty, Facts, Header, Icon, Meter, More, Pending, Table, keyLink } from "./ui.js";
 
 /** Smaller items are summed in one row. */
 const MAX_ROWS = 50;
@@ -64,7 +64,7 @@ function Sizes({ prefix, member }) {
         ${total(pages.items, MAX_ROWS).map((item) => html`<${Row} item=${item} share=${item.bytes / size} />`)}
       <//>
       <p class="muted">
-        Sizes count keys and their current values. Each write also keeps an old version until the next compaction: <code>kv du</code> lists
+        Sizes count keys and their current values. Each write also keeps an old version until the next compaction: <${Command} text="kv du" /> lists
         their sizes.
       </p>`}
     ${pages.complete && !pages.items.length && html`<${Empty} icon="usage" title="No keys">This folder takes no space.<//>`}`;

@@ -2,7 +2,7 @@
 
 import { html } from "./preact.js";
 import { useCall } from "./api.js";
-import { Badge, Empty, Header, Icon, Notice, Pending } from "./ui.js";
+import { Badge, Command, Empty, Header, Icon, Notice, Pending } from "./ui.js";
 
 const ACCESS = { read: ["", "Read"], write: ["warn", "Write"], readwrite: ["accent", "Read, write"] };
 const EVERYTHING = { kind: "prefix", key: "" };
@@ -68,10 +68,10 @@ export function Users() {
       <${Pending} error=${error} ready=${data} />
       ${data && !data.enabled && html`
         <${Notice} tone="warn" title="Authentication is off">
-          <p>Every client that can connect has full access. Add the user root, and then run <code>kv auth enable</code>.</p>
+          <p>Every client that can connect has full access. Add the user root, and then run <${Command} text="kv auth enable" />.</p>
         <//>`}
-      ${data?.truncated && html`<${Notice}><p>There are more users or roles than fit here. <code>kv user list</code> prints all.</p><//>`}
-      ${empty && html`<${Empty} icon="users" title="No users or roles">Add the first user with <code>kv user add root</code>.<//>`}
+      ${data?.truncated && html`<${Notice}><p>There are more users or roles than fit here. <${Command} text="kv user list" /> prints all.</p><//>`}
+      ${empty && html`<${Empty} icon="users" title="No users or roles">Add the first user with <${Command} text="kv user add root" />.<//>`}
       ${data && !empty && html`<${Matrices} access=${data} />`}
     </div>`;
 }

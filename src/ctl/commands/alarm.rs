@@ -15,7 +15,7 @@ use crate::reply::Reply;
 
 const KEPT_FENCE: &str = "the CORRUPT alarm of a live migration stays, because both clusters could accept writes without it. \
     To let this cluster take over, run `kv adopt follow --cut-over` with it as --to; `kv doctor` shows the stage. If the other \
-    cluster is gone for good, run `etcdctl alarm disarm`, which can be a link to kv";
+    cluster is gone for good, use etcdctl, which can be a link to kv:  etcdctl alarm disarm";
 
 /// Show and clear the alarms that block writes
 #[derive(Debug, Args)]
@@ -82,7 +82,7 @@ impl Alarm {
         if kept.is_empty() {
             Ok(())
         } else {
-            Err(KEPT_FENCE.into())
+            Err(format!("{KEPT_FENCE}{}", context.connection_flags()).into())
         }
     }
 }

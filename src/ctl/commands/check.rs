@@ -14,7 +14,7 @@ use kv_client::{Client, Endpoint, prefix_end};
 use kv_cmdline::{Exit, Failure, Voice, progress};
 use kv_online::Context;
 use kv_runtime::task;
-use kv_text::go;
+use kv_text::{go, quote_bytes_for_shell};
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -335,7 +335,7 @@ struct TestPrefix {
 
 impl TestPrefix {
     /// Fails if the prefix already has keys, because the performance check would count them and then delete them.
-    /// `delete` is the command line that the error suggests for removing them.
+    /// `delete` is the command line that etcdctl suggests for removing them.
     async fn empty(
         prefix: &str,
         delete: &str,
@@ -355,13 +355,21 @@ impl TestPrefix {
         };
         let response = target.client.kv().range(request).await?;
         if response.kvs.is_empty() {
-            Ok(target)
-        } else {
-            Err(Failure::input(format!(
-                "prefix {} has keys. Delete with {delete} first",
-                go::quote(&target.prefix)
-            )))
+            return Ok(target);
         }
+
+        let advice = match context.voice {
+            Voice::Etcd => format!("Delete with {delete} first"),
+            Voice::Own => format!(
+                "Choose another --prefix, or delete them:  kv del{} --prefix {}",
+                context.connection_flags(),
+                quote_bytes_for_shell(&target.prefix)
+            ),
+        };
+        Err(Failure::input(format!(
+            "prefix {} has keys. {advice}",
+            go::quote(&target.prefix)
+        )))
     }
 
     /// Distributes `total` writes among `clients` tasks. With a `rate` per second, they follow a fixed schedule.

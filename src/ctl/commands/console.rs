@@ -58,7 +58,10 @@ impl Console {
             "Open this URL for the console of {endpoints}. {mode} Press Ctrl-C to stop."
         ));
 
-        let console = Arc::new(kv_console::Console::new(token, config, client, self.write));
+        let flags = context.connection_flags();
+        let console = Arc::new(kv_console::Console::new(
+            token, config, flags, client, self.write,
+        ));
         let settings = kv_net::Settings {
             http1: true,
             ..Default::default()

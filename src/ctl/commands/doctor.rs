@@ -37,12 +37,6 @@ impl Doctor {
         bar.finish_and_clear();
 
         let mut findings = kv_doctor::examine(&cluster);
-        let flags = context.connection_flags();
-        for (_, finding) in &mut findings {
-            let lines = finding.fix.lines().map(|line| with_flags(line, &flags));
-            finding.fix = Vec::from_iter(lines).join("\n");
-        }
-
         if let Some(url) = &self.archive {
             let _bar = progress::time(context.voice, "comparing the archive".into());
             findings.push((
@@ -51,6 +45,8 @@ impl Doctor {
             ));
             findings.sort_by_key(|(_, finding)| finding.level);
         }
+
+        kv_doctor::add_flags(&mut findings, &context.connection_flags());
 
         let style = context.table_style()?;
         let report = Report {
@@ -70,17 +66,6 @@ impl Doctor {
         Failure::reported_if(
             report.cluster.is_behind_proxy() || report.findings.iter().any(is_broken),
         )
-    }
-}
-
-/// Adds the connection flags to a line that ends with a command of kv. Without them, it could change another cluster.
-fn with_flags(line: &str, flags: &str) -> String {
-    let command = line.rsplit(":  ").next().unwrap_or(line);
-    let names_cluster = command.contains("--endpoints") || command.contains("--from");
-    if command.starts_with("kv ") && !names_cluster {
-        format!("{line}{flags}")
-    } else {
-        line.into()
     }
 }
 

@@ -311,7 +311,7 @@ pub(crate) fn unguarded(cluster: &Cluster) -> Vec<Finding> {
         Level::Risk,
         "Anyone who can connect to the members can read and change all data",
         format!("{url} has neither authentication nor TLS"),
-        "Require client certificates (--client-cert-auth), or create users and run kv auth enable.",
+        "Require client certificates (--client-cert-auth), or create users and run:  kv auth enable",
     )]
 }
 

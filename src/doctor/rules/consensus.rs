@@ -132,7 +132,7 @@ pub(crate) fn leaders_differ(cluster: &Cluster) -> Vec<Finding> {
         Level::Risk,
         "The members follow different leaders",
         list(&names),
-        "Run kv doctor again in a few seconds. If this stays, some members cannot reach the others.",
+        "Check again in a few seconds. If this stays, some members cannot reach the others.",
     )]
 }
 

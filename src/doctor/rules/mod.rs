@@ -15,6 +15,7 @@ mod tests;
 use std::time::Duration;
 
 use kv_api::etcdserverpb::StatusResponse;
+use kv_cmdline::suggestion;
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, MemberProbe};
@@ -155,6 +156,14 @@ pub fn examine(cluster: &Cluster) -> Vec<(&'static str, Finding)> {
 
     found.sort_by_key(|(_, finding)| finding.level);
     found
+}
+
+/// Adds the connection flags to the commands in the findings. Without them, a fix could change another cluster.
+pub fn add_flags(findings: &mut [(&str, Finding)], flags: &str) {
+    for (_, finding) in findings {
+        finding.evidence = suggestion::with_flags(&finding.evidence, flags);
+        finding.fix = suggestion::with_flags(&finding.fix, flags);
+    }
 }
 
 /// The findings as JSON, for `kv doctor` and the console. If a link is broken, `links` lists all links.

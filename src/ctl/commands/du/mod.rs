@@ -14,7 +14,7 @@ use kv_api::mvccpb::KeyValue;
 use kv_client::Client;
 use kv_client::history::{Keys, bounds};
 use kv_cmdline::complete::keys::group;
-use kv_cmdline::{Failure, Format, Grid, Voice, progress, terminal};
+use kv_cmdline::{Failure, Format, Grid, Voice, progress, suggestion, terminal};
 use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use kv_text::human_size;
@@ -113,7 +113,8 @@ impl Du {
         }
         if !context.format()?.is_json() {
             let terminal = context.render_options()?.terminal;
-            context.write(terminal::wrap(&report.summary(), terminal).as_bytes())?;
+            let summary = suggestion::with_flags(&report.summary(), &context.connection_flags());
+            context.write(terminal::wrap(&summary, terminal).as_bytes())?;
         }
         Ok(())
     }

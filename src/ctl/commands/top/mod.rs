@@ -80,15 +80,21 @@ impl Top {
                 .result(draw(&sheets, terminal).trim_end(), json.collect());
         }
 
+        let flags = context.connection_flags();
         tokio::select! {
-            failed = self.refresh(&config, changes.as_ref()) => failed,
+            failed = self.refresh(&config, changes.as_ref(), &flags) => failed,
             // End the line with the `^C` that the terminal has echoed.
             _ = tokio::signal::ctrl_c() => context.write(b"\n"),
         }
     }
 
     /// Redraws the screen after each poll, until the terminal is gone.
-    async fn refresh(&self, config: &Config, changes: Option<&Changes>) -> Result<(), Failure> {
+    async fn refresh(
+        &self,
+        config: &Config,
+        changes: Option<&Changes>,
+        flags: &str,
+    ) -> Result<(), Failure> {
         let mut login = None;
         loop {
             let cluster;
@@ -102,7 +108,8 @@ impl Top {
                 width: terminal.width - 1,
                 ..terminal
             });
-            let text = summary(&cluster) + "\n" + &draw(&self.sheets(&cluster, changes), terminal);
+            let text =
+                summary(&cluster, flags) + "\n" + &draw(&self.sheets(&cluster, changes), terminal);
             let text = terminal::escape_controls(&text);
             kv_cmdline::write_unescaped(overwrite(&text).as_bytes())?;
         }
@@ -145,7 +152,7 @@ async fn poll(config: &Config, login: Option<Login>) -> (Cluster, Option<Login>)
 }
 
 /// Returns the state of the cluster, and its alarms on a second line.
-fn summary(cluster: &Cluster) -> String {
+fn summary(cluster: &Cluster, connection_flags: &str) -> String {
     let terminal = Terminal::output();
     let mut state = String::new();
     terminal::escape(cluster.summary().as_bytes(), &mut state);
@@ -157,7 +164,7 @@ fn summary(cluster: &Cluster) -> String {
         .map(|raised| raised.alarm().as_str_name());
     let alarms = Vec::from_iter(BTreeSet::from_iter(alarms)).join(", ");
     if !alarms.is_empty() {
-        let alarm = format!("{alarms}: writes are rejected; run kv doctor.");
+        let alarm = format!("{alarms}: writes are rejected; run `kv doctor{connection_flags}`.");
         text += &(Terminal::paint(terminal, Colour::Error, &alarm) + "\n");
     }
     text
