@@ -42,7 +42,7 @@ use kv_base::{Fault, Reason, os_text};
 use kv_cmdline::{Exit, Failure, Voice, driver, parse};
 use kv_online::side::Stop;
 use kv_online::{Context, Globals};
-use kv_runtime::signals::Signals;
+use kv_runtime::interrupt;
 use kv_text::go;
 use rustix::fs::Mode;
 
@@ -77,13 +77,12 @@ enum Command {
 
 impl Command {
     async fn run(self, context: &mut Context) -> std::result::Result<(), Failure> {
-        let mut signals = Signals::new()?;
         let reporter = context.reporter();
         match self {
-            Command::Run(command) => command.run(context, signals).await,
-            Command::Status(command) => until_signal(command.run(context), &mut signals).await,
-            Command::Restore(command) => until_signal(command.run(reporter), &mut signals).await,
-            Command::Verify(command) => until_signal(command.run(reporter), &mut signals).await,
+            Command::Run(command) => command.run(context).await,
+            Command::Status(command) => command.run(context).await,
+            Command::Restore(command) => until_signal(command.run(reporter)).await,
+            Command::Verify(command) => until_signal(command.run(reporter)).await,
         }
     }
 }
@@ -91,11 +90,12 @@ impl Command {
 /// Drops `command` after a signal, which removes its temporary files.
 async fn until_signal(
     command: impl Future<Output = std::result::Result<(), Failure>>,
-    signals: &mut Signals,
 ) -> std::result::Result<(), Failure> {
+    interrupt::defer();
     tokio::select! {
+        biased;
+        () = interrupt::arrived() => Err(Failure::new(Exit::Interrupted, "interrupted")),
         outcome = command => outcome,
-        _ = signals.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
     }
 }
 

@@ -19,8 +19,7 @@ use kv_offline::scratch::Scratch;
 use kv_online::Context;
 use kv_online::side::Side;
 use kv_runtime::blocking::blocking;
-use kv_runtime::notify_init;
-use kv_runtime::signals::Signals;
+use kv_runtime::{interrupt, notify_init};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -81,11 +80,7 @@ pub(super) struct Run {
 }
 
 impl Run {
-    pub(super) async fn run(
-        self,
-        context: &mut Context,
-        mut signals: Signals,
-    ) -> std::result::Result<(), Failure> {
+    pub(super) async fn run(self, context: &mut Context) -> std::result::Result<(), Failure> {
         if self.interval.is_zero() || self.interval > self.chain_age {
             return Err(Failure::args(
                 "invalid --interval: give a time between 1ms and 24h",
@@ -93,6 +88,8 @@ impl Run {
         }
 
         let config = context.settings()?.config.clone();
+        interrupt::defer();
+
         let metrics = Arc::new(Metrics::default());
         let urls = self.listen_metrics_urls.as_deref();
         let _listeners = urls.map(|urls| metrics.serve(urls)).transpose()?;
@@ -127,7 +124,7 @@ impl Run {
         tokio::select! {
             outcome = &mut chains => return outcome,
             () = archiver.maintain() => {}
-            _ = signals.next() => {}
+            () = interrupt::arrived() => {}
         }
 
         archiver.stop.cancel();

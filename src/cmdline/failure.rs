@@ -18,6 +18,8 @@ pub enum Exit {
     /// An unsupported option value or output format.
     BadFeature,
     Interrupted,
+    /// The command has cleaned up after a signal, and now ends by that signal.
+    Signal,
     BadArgs,
     /// A running member holds the files. etcdutl panics in this case, so the code is 2.
     InUse,
@@ -32,7 +34,7 @@ impl Exit {
             Exit::BadConnection => 2,
             Exit::InvalidInput => 3,
             Exit::BadFeature => 4,
-            Exit::Interrupted => 5,
+            Exit::Interrupted | Exit::Signal => 5,
             Exit::BadArgs => 128,
             Exit::InUse => 2,
             Exit::Child(code) => code,

@@ -21,6 +21,7 @@ mod go_flag;
 mod grid;
 mod headers;
 pub mod help;
+pub mod modes;
 pub mod parse;
 mod password;
 pub mod progress;
@@ -50,6 +51,9 @@ pub fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {
         return ExitCode::SUCCESS;
     };
     print_error(voice, &failure);
+    if failure.exit == Exit::Signal {
+        kv_runtime::interrupt::exit_if_arrived();
+    }
     ExitCode::from(failure.exit.code())
 }
 

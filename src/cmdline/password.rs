@@ -3,7 +3,12 @@
 use std::io;
 use std::io::BufRead;
 
+use kv_runtime::interrupt::LastStep;
+use rustix::termios::LocalModes;
+
 use crate::failure::Failure;
+use crate::modes::SavedModes;
+use crate::voice::Voice;
 
 /// Prints `prompt` on standard output and reads a line. Disables echo if standard input is a terminal.
 pub fn ask_password(prompt: &str) -> Result<String, Failure> {
@@ -22,7 +27,11 @@ pub fn ask_password_on_stderr(prompt: &str) -> Result<String, Failure> {
 }
 
 fn read_hidden() -> Result<String, Failure> {
-    let hidden = EchoOff::start();
+    // That is how a signal ends the prompts of etcd's tools.
+    let _exit =
+        (Voice::current() == Voice::Etcd).then(|| LastStep::new(|| std::process::exit(255)));
+
+    let hidden = SavedModes::turn_off(LocalModes::ECHO);
     let mut bytes = Vec::new();
     let read = io::stdin().lock().read_until(b'\n', &mut bytes);
     drop(hidden);
@@ -30,29 +39,4 @@ fn read_hidden() -> Result<String, Failure> {
     read.map_err(|error| Failure::args(format!("failed to ask password: {error}")))?;
     let text = String::from_utf8_lossy(&bytes);
     Ok(text.trim_end_matches(['\n', '\r']).to_string())
-}
-
-/// Disables terminal echo until dropped.
-struct EchoOff {
-    saved: rustix::termios::Termios,
-}
-
-impl EchoOff {
-    fn start() -> Option<EchoOff> {
-        let stdin = io::stdin();
-        let saved = rustix::termios::tcgetattr(&stdin).ok()?;
-        let mut quiet = saved.clone();
-        quiet.local_modes.remove(rustix::termios::LocalModes::ECHO);
-        let now = rustix::termios::OptionalActions::Now;
-        rustix::termios::tcsetattr(&stdin, now, &quiet).ok()?;
-        Some(EchoOff { saved })
-    }
-}
-
-impl Drop for EchoOff {
-    fn drop(&mut self) {
-        let now = rustix::termios::OptionalActions::Now;
-        // Ignore errors: the terminal may be gone.
-        let _ = rustix::termios::tcsetattr(io::stdin(), now, &self.saved);
-    }
 }

@@ -51,8 +51,8 @@ pub struct Export<'a> {
     /// The stored tables of the state machine.
     pub view: &'a dyn View,
     /// The progress callback. It gets the size in bytes of the records that were read. The sizes add up to
-    /// about the store's live bytes.
-    pub progress: &'a dyn Fn(u64),
+    /// about the store's live bytes. An error ends the export.
+    pub progress: &'a dyn Fn(u64) -> Result<(), Fault>,
 }
 
 impl Export<'_> {
@@ -139,7 +139,7 @@ impl Export<'_> {
             let sizes = pairs
                 .iter()
                 .map(|(key, value)| (key.len() + value.len()) as u64);
-            (self.progress)(sizes.sum());
+            (self.progress)(sizes.sum())?;
             let bytes = database.encode(table, pairs, walk.done)?;
             file.write_all(&bytes).map_err(failed)?;
         }

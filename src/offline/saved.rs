@@ -167,6 +167,7 @@ pub fn write_snapshot(
 
     let mut hash = digest::Context::new(&digest::SHA256);
     while let Some(part) = export.next(view).map_err(failed)? {
+        kv_runtime::interrupt::check()?;
         hash.update(&part);
         file.write_all(&part).map_err(unwritten)?;
     }

@@ -15,7 +15,7 @@ use kv_runtime::blocking::blocking;
 use kv_runtime::signals::{ShutdownCause, Signals};
 use kv_runtime::telemetry::raw;
 use kv_runtime::threads::Threads;
-use kv_runtime::{notify_init, task, telemetry};
+use kv_runtime::{interrupt, notify_init, task, telemetry};
 use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -179,6 +179,8 @@ async fn run(mut start: Start) -> Result<ShutdownCause, Failure> {
     );
 
     let mut signals = Signals::new()?;
+    interrupt::defer();
+
     let tls = acceptor(&start)?;
     let scheme = if tls.is_some() { "https" } else { "http" };
     let bound = bind(&format!("{scheme}://{}", start.listen_addr))?;

@@ -9,6 +9,7 @@
 
 pub mod blocking;
 pub mod clock;
+pub mod interrupt;
 pub mod os;
 pub mod process_memory;
 pub mod resource_usage;

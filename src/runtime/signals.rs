@@ -39,6 +39,20 @@ pub fn restore_default_actions() {
     }
 }
 
+pub(crate) fn disable_default_actions() {
+    SIGINT_EXITS.store(false, Ordering::Relaxed);
+    SIGTERM_EXITS.store(false, Ordering::Relaxed);
+}
+
+pub(crate) fn has_default_action(signal: i32) -> bool {
+    let exits = if signal == SIGINT {
+        &SIGINT_EXITS
+    } else {
+        &SIGTERM_EXITS
+    };
+    exits.load(Ordering::Relaxed)
+}
+
 /// Lets this process survive SIGINT. Its children still get the default action.
 pub fn ignore_interrupts() -> io::Result<()> {
     SIGINT_EXITS.store(false, Ordering::Relaxed);
@@ -99,8 +113,7 @@ impl Signals {
             flag::register(signal, Arc::clone(&HAS_ARRIVED))?;
         }
 
-        SIGINT_EXITS.store(false, Ordering::Relaxed);
-        SIGTERM_EXITS.store(false, Ordering::Relaxed);
+        disable_default_actions();
         Ok(signals)
     }
 

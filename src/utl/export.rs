@@ -8,6 +8,7 @@ use kv_cmdline::{Failure, OWN, progress};
 use kv_etcd_files::{dirs, export};
 use kv_offline::database;
 use kv_raft::StoppedMember;
+use kv_runtime::interrupt;
 use kv_state::machine::Machine;
 use kv_state::machine::command::DEFAULT_QUOTA_BYTES;
 use kv_text::{human_size, quote_for_shell};
@@ -121,8 +122,13 @@ impl Export {
         let export = export::Export {
             machine: &machine,
             view: &loaded.view,
-            progress: &|bytes| bar.inc(bytes),
+            progress: &|bytes| {
+                bar.inc(bytes);
+                interrupt::check()
+            },
         };
+
+        interrupt::defer();
         let dirs = export.directories(cluster_id, target);
         bar.finish_and_clear();
         let dirs = dirs.map_err(database::into_fault)?;

@@ -105,6 +105,10 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     tool::start(level, telemetry::Format::Console, tool::CLIENT);
 
     let outcome = run(voice, &args);
+    if outcome.is_err() {
+        kv_runtime::interrupt::exit_if_arrived();
+    }
+
     let in_use = matches!(&outcome, Err(failure) if failure.exit == Exit::InUse);
     if in_use && voice == Voice::Etcd {
         // etcdutl panics if the files are in use. Print its panic line before the reason.

@@ -21,6 +21,7 @@ use kv_base::tables::{Batch, Result, Table};
 use kv_cmdline::{Failure, OWN, progress};
 use kv_offline::scratch::{self, Scratch};
 use kv_offline::{database, saved};
+use kv_runtime::interrupt;
 use kv_state::lease::LeaseId;
 use kv_state::machine::Machine;
 use kv_state::mvcc::record::{self, Encoder, Record};
@@ -85,9 +86,12 @@ impl Salvage {
 fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
     kv_raft::check_pair(&ReadOnlyDisk, wal, snap)?;
     let remains = Remains::read(snap)?;
+
+    interrupt::defer();
     let scratch = Scratch::beside(file)?;
     let tables = Tables::open_offline(&scratch.join("tables"))?;
-    tables.load(remains.small_tables())?;
+    let load = |batch| interrupt::check().and_then(|()| tables.load(batch));
+    load(remains.small_tables())?;
 
     let flushed = Machine::restore(&tables, &Default::default())?;
     let next = flushed.applied().map_or(0, |last| last.index + 1);
@@ -101,9 +105,9 @@ fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
     let knows_segments =
         remains.is_journal_whole || (is_log_whole && remains.has_listed_segments());
     if knows_segments {
-        remains.listed_records(&mut |found| tables.load(losses.copy(found)?))?;
+        remains.listed_records(&mut |found| load(losses.copy(found)?))?;
     } else {
-        remains.all_records(&mut |found| tables.load(losses.copy(found)?))?;
+        remains.all_records(&mut |found| load(losses.copy(found)?))?;
         losses.journal = true;
         losses.history = losses.last.main;
         entries.clear();
@@ -131,7 +135,7 @@ fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
             break;
         }
         advanced_from.get_or_insert(machine.store.revision());
-        tables.load(kv_raft::apply_entry(&mut machine, &tables, entry)?)?;
+        load(kv_raft::apply_entry(&mut machine, &tables, entry)?)?;
     }
 
     let temporary = scratch.join("snapshot");

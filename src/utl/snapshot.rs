@@ -11,6 +11,7 @@ use kv_offline::database;
 use kv_offline::database::Database;
 use kv_output::{JsonStyle, Page, Render};
 use kv_raft::{InitialCluster, InitialFlags};
+use kv_runtime::interrupt;
 use kv_state::machine::snapshot::{ReadError, Status};
 use kv_text::human_size;
 use serde_json::{Value, json};
@@ -206,9 +207,13 @@ impl Restore {
         let status = database.status(&bar)?;
         bar.finish_and_clear();
 
+        interrupt::defer();
         let bar = progress::bytes(globals.voice, "restoring", size);
         let made = planned.run_from(&status, &mut |keep| {
-            database.read(&bar, &mut |batch| keep(batch).map_err(ReadError::Fault))
+            database.read(&bar, &mut |batch| {
+                interrupt::check()?;
+                Ok::<_, ReadError>(keep(batch)?)
+            })
         });
         bar.finish_and_clear();
         made.map_err(Reason::from)?;

@@ -205,7 +205,7 @@ fn exported(commands: impl IntoIterator<Item = Command>) -> Vec<u8> {
     let export = Export {
         machine: &machine,
         view: &view,
-        progress: &|_| {},
+        progress: &|_| Ok(()),
     };
     export.directories(1, dir.path()).expect("written");
     fs::read(dir.path().join("member/snap/db")).expect("a file")

@@ -24,8 +24,8 @@ use kv_net::{Dialer, tls};
 use kv_online::Context;
 use kv_online::side::{Result, Side, Stop};
 use kv_output::Reporter;
-use kv_runtime::os;
-use kv_runtime::signals::{Signals, is_under_nohup};
+use kv_runtime::signals::is_under_nohup;
+use kv_runtime::{interrupt, os};
 use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
@@ -75,7 +75,7 @@ impl Follow {
         let listen = |kind| signal(kind).map_err(Failure::error);
         let mut cut_over_signal = listen(SignalKind::user_defined1())?;
         let (from, to) = self.configs(context)?;
-        let mut signals = Signals::new()?;
+        interrupt::defer();
         let mut hangup = (!is_under_nohup())
             .then(|| listen(SignalKind::hangup()))
             .transpose()?;
@@ -106,7 +106,7 @@ impl Follow {
         let outcome = tokio::select! {
             outcome = migration.run(&cut_over) => outcome.map_err(Failure::error),
             outcome = on_signal => outcome,
-            _ = signals.next() => Err(Failure::new(Exit::Interrupted, stopped)),
+            () = interrupt::arrived() => Err(Failure::new(Exit::Interrupted, stopped)),
             Some(_) = OptionFuture::from(hangup.as_mut().map(Signal::recv)) => {
                 Err(Failure::new(Exit::Interrupted, stopped))
             }

@@ -13,13 +13,16 @@ use kv_api::etcdserverpb::{
 use kv_client::{Client, Endpoint, prefix_end};
 use kv_cmdline::{Exit, Failure, Voice, progress};
 use kv_online::Context;
-use kv_runtime::task;
+use kv_runtime::{interrupt, task};
 use kv_text::{go, quote_bytes_for_shell};
 use parking_lot::Mutex;
 use serde_json::json;
 
 /// How long the performance check writes.
 const PERF_TIME: Duration = Duration::from_secs(60);
+
+/// After a signal, the writes in progress may take this long, and so may the deletion of the keys.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Number of random bytes after the prefix of each key.
 const KEY_BYTES: usize = 256;
@@ -127,6 +130,11 @@ impl Perf {
             .write(rate * PERF_TIME.as_secs(), Some(rate), clients)
             .await;
         clean_up(&target, &self.cleanup, context).await?;
+
+        // etcdctl judges the part that has run.
+        if interrupt::has_arrived() && context.voice == Voice::Own {
+            return Err(Failure::reported(Exit::Signal));
+        }
         verdict(&outcome, rate, context)
     }
 }
@@ -215,6 +223,9 @@ impl DataScale {
         let outcome = target.write(keys, None, clients).await;
         let after = resident_memory(&endpoint).await;
         clean_up(&target, &self.cleanup, context).await?;
+        if interrupt::has_arrived() {
+            return Err(Failure::reported(Exit::Signal));
+        }
         let Some(after) = after else {
             return unreadable("after", context);
         };
@@ -256,7 +267,19 @@ async fn clean_up(
         range_end: prefix_end(&target.prefix),
         ..Default::default()
     };
-    let deleted = target.client.kv().delete(request).await?;
+    let kv = target.client.kv();
+    let deleted = tokio::select! {
+        deleted = kv.delete(request) => deleted?,
+        () = timeout_after_signal() => {
+            let prefix = go::quote(&target.prefix);
+            return Err(Failure::new(Exit::Signal, format!("the cluster does not answer, so keys may remain below {prefix}")));
+        }
+    };
+
+    // A compaction also discards the user's history, which may be the reason for the signal.
+    if interrupt::has_arrived() {
+        return Ok(());
+    }
     let revision = deleted.header.unwrap_or_default().revision;
 
     if flags.auto_compact {
@@ -291,6 +314,11 @@ async fn clean_up(
         }
     }
     Ok(())
+}
+
+async fn timeout_after_signal() {
+    interrupt::arrived().await;
+    tokio::time::sleep(STOP_TIMEOUT).await;
 }
 
 /// The latencies and errors of the writes that a check has sent.
@@ -373,8 +401,9 @@ impl TestPrefix {
     }
 
     /// Distributes `total` writes among `clients` tasks. With a `rate` per second, they follow a fixed schedule.
-    /// Otherwise they are sent as fast as the cluster accepts them.
+    /// Otherwise they are sent as fast as the cluster accepts them. A signal ends them early.
     async fn write(&self, total: u64, rate: Option<u64>, clients: usize) -> Outcome {
+        interrupt::defer();
         let (bar, keys_per_step) = bar(self.voice, total, rate.unwrap_or(1));
         let start = Instant::now();
         let next = Arc::new(AtomicU64::new(0));
@@ -390,7 +419,7 @@ impl TestPrefix {
             workers.spawn("write load", async move {
                 loop {
                     let number = next.fetch_add(1, Ordering::Relaxed);
-                    if number >= total {
+                    if number >= total || interrupt::has_arrived() {
                         return;
                     }
 
@@ -406,11 +435,20 @@ impl TestPrefix {
                 }
             });
         }
-        workers.join_all().await;
+
+        // A write that is abandoned could arrive after the deletion.
+        tokio::select! {
+            _ = workers.join_all() => {}
+            () = timeout_after_signal() => {}
+        }
 
         let mut whole = std::mem::take(&mut *outcome.lock());
         whole.took = start.elapsed();
-        bar.finish();
+        if interrupt::has_arrived() {
+            bar.finish_and_clear();
+        } else {
+            bar.finish();
+        }
         whole
     }
 }

@@ -44,7 +44,7 @@ impl Elect {
 async fn observe(name: &[u8], context: &mut Context) -> Result<(), Failure> {
     let client = context.client_without_timeout().await?;
     let mut observer = Observer::of(client.clone(), name);
-    let mut stop = StopSignals::new()?;
+    let mut stop = StopSignals::new(context.voice)?;
     loop {
         tokio::select! {
             () = stop.wait() => return Ok(()),
@@ -58,7 +58,7 @@ async fn observe(name: &[u8], context: &mut Context) -> Result<(), Failure> {
 
 async fn campaign(name: &[u8], proposal: &[u8], context: &mut Context) -> Result<(), Failure> {
     let client = context.client_without_timeout().await?;
-    let mut stop = StopSignals::new()?;
+    let mut stop = StopSignals::new(context.voice)?;
     let session = stop.unless(Session::open(&client, TTL)).await?;
     let (mut session, turn, own) = stop.acquire(session, name, proposal).await?;
     if own.kvs.is_empty() {

@@ -9,6 +9,7 @@ use kv_api::etcdserverpb::RangeResponse;
 use kv_client::{Error, QueueEntry, Session};
 use kv_cmdline::{Exit, Failure, Voice, progress};
 use kv_online::Context;
+use kv_runtime::interrupt::{self, LastStep};
 use kv_runtime::os;
 use kv_runtime::signals::Signals;
 use rustix::process;
@@ -41,7 +42,7 @@ impl Lock {
         let name = &self.name;
         let command = &self.command;
         let client = context.client_without_timeout().await?;
-        let mut stop = StopSignals::new()?;
+        let mut stop = StopSignals::new(context.voice)?;
         // 60 seconds is the default session TTL of etcd's client.
         let ttl = if self.ttl > 0 { self.ttl as u64 } else { 60 };
         let ttl = Duration::from_secs(ttl);
@@ -107,6 +108,10 @@ fn start(command: &[OsString], turn: &QueueEntry, taken: i64) -> Result<Child, F
 }
 
 async fn wait(child: &mut Child) -> Result<(), Failure> {
+    // If a second signal ends this process, the command must not continue without the lock.
+    let family = family_of(child);
+    let _kill = LastStep::new(move || signal_all(&mut family.clone(), process::Signal::KILL));
+
     let status = child.wait().await?;
     match status.code() {
         Some(0) => Ok(()),
@@ -118,14 +123,22 @@ async fn wait(child: &mut Child) -> Result<(), Failure> {
 
 /// Ends a command and its descendants, such as the current step of a script.
 async fn end(mut child: Child) {
-    let mut family = Vec::from_iter(child.id().and_then(|id| Pid::from_raw(id as i32)));
+    let mut family = family_of(&child);
     for signal in [process::Signal::TERM, process::Signal::KILL] {
-        add_descendants(&mut family);
-        for id in &family {
-            // The process may have ended already.
-            let _ = process::kill_process(*id, signal);
-        }
+        signal_all(&mut family, signal);
         let _ = tokio::time::timeout(GRACE, child.wait()).await;
+    }
+}
+
+fn family_of(child: &Child) -> Vec<Pid> {
+    Vec::from_iter(child.id().and_then(|id| Pid::from_raw(id as i32)))
+}
+
+fn signal_all(family: &mut Vec<Pid>, signal: process::Signal) {
+    add_descendants(family);
+    for id in family {
+        // The process may have ended already.
+        let _ = process::kill_process(*id, signal);
     }
 }
 
@@ -146,8 +159,13 @@ fn add_descendants(family: &mut Vec<Pid>) {
 pub(crate) struct StopSignals(Signals);
 
 impl StopSignals {
-    pub(crate) fn new() -> Result<StopSignals, Failure> {
-        Signals::new().map(StopSignals).map_err(Failure::error)
+    pub(crate) fn new(voice: Voice) -> Result<StopSignals, Failure> {
+        let signals = Signals::new()?;
+        // etcdctl ignores a second signal.
+        if voice == Voice::Own {
+            interrupt::defer();
+        }
+        Ok(StopSignals(signals))
     }
 
     /// Waits for a signal.

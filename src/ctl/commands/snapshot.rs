@@ -5,7 +5,7 @@ use std::fs::{File, Metadata, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use aws_lc_rs::digest;
@@ -17,8 +17,8 @@ use kv_base::Reason;
 use kv_client::Responses;
 use kv_cmdline::{Exit, Failure, OWN, Voice, progress};
 use kv_online::Context;
-use kv_runtime::os;
 use kv_runtime::telemetry::{Level, tool};
+use kv_runtime::{interrupt, os};
 use kv_text::{format_duration, human_size};
 use serde_json::json;
 
@@ -133,6 +133,7 @@ async fn save(
     };
     let client = context.client().await?.with_timeout(timeout);
 
+    interrupt::defer();
     let part = Part::create(path)?;
     let voice = context.voice;
     // On a terminal, a progress bar replaces the log lines.
@@ -159,11 +160,10 @@ async fn save(
         filled.inspect(|_| log_info("completed snapshot read; closing", &logger))
     };
 
-    let (mut part, version) = match timeout {
-        Some(timeout) => tokio::time::timeout(timeout, fetch)
-            .await
-            .unwrap_or_else(|_| Err(interrupted(kv_client::Error::DeadlineExceeded)))?,
-        None => fetch.await?,
+    let fetch = tokio::time::timeout(timeout.unwrap_or(Duration::MAX), fetch);
+    let (mut part, version) = tokio::select! {
+        fetched = fetch => fetched.map_err(|_| interrupted(kv_client::Error::DeadlineExceeded))??,
+        () = interrupt::arrived() => return Err(Failure::reported(Exit::Signal)),
     };
 
     part.verify()?;

@@ -13,9 +13,12 @@ use std::process::Command;
 
 use clap::Args;
 use complete::Completer;
+use kv_cmdline::modes::SavedModes;
 use kv_cmdline::parse::Line;
 use kv_cmdline::{Failure, parse};
 use kv_online::Context;
+use kv_runtime::interrupt::LastStep;
+use rustix::termios::LocalModes;
 use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
 use rustyline::{CompletionType, Editor};
@@ -66,6 +69,12 @@ impl Shell {
             root: line.path[0],
             config: settings.config,
         };
+
+        // The editor changes the modes, and turns on bracketed paste.
+        let _modes = SavedModes::turn_off(LocalModes::empty());
+        let _paste = LastStep::new(|| kv_cmdline::eprint("\x1b[?2004l\n"));
+        kv_runtime::signals::ignore_interrupts()?;
+
         let mut editor = editor(completer).map_err(|error| error.to_string())?;
         let file = history_file();
         if let Some(file) = &file {
@@ -132,7 +141,6 @@ struct Commands {
 
 impl Commands {
     fn new(line: &Line<'_>) -> Result<Commands, Failure> {
-        kv_runtime::signals::ignore_interrupts()?;
         let flags = line.flags.iter().flat_map(|(name, values)| {
             values
                 .iter()

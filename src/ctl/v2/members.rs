@@ -138,6 +138,7 @@ async fn health(line: &Line) -> Result<(), Failure> {
             };
         }
         say("\nnext check after 10 second...\n");
+        kv_runtime::signals::ignore_interrupts()?;
         tokio::select! {
             () = tokio::time::sleep(INTERVAL) => {}
             _ = tokio::signal::ctrl_c() => return Ok(()),

@@ -20,6 +20,9 @@ pub(crate) async fn run(line: &Line) -> Result<(), Failure> {
             _ => execute(line, &client).await,
         }
     };
+
+    // After a prompt for a password, SIGINT would otherwise also end the process at once.
+    kv_runtime::signals::ignore_interrupts()?;
     tokio::select! {
         done = watch => done,
         _ = tokio::signal::ctrl_c() => Ok(()),

@@ -1,21 +1,25 @@
 //! `top`: live statistics of members, changed keys and clients, updated every second.
 //!
-//! The data comes from [`Cluster`], which `doctor` also uses. `top` changes no mode of the terminal, so the terminal
-//! stays usable however the process ends.
+//! The data comes from [`Cluster`], which `doctor` also uses.
 
 mod changes;
 mod grids;
 mod sheet;
 
 use std::collections::BTreeSet;
+use std::io::BufRead;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use kv_client::Config;
+use kv_cmdline::modes::{self, SavedModes};
 use kv_cmdline::terminal::{Colour, Terminal};
 use kv_cmdline::{Failure, Format, terminal};
 use kv_doctor::{Cluster, logged_in};
 use kv_online::Context;
+use kv_runtime::blocking::blocking;
+use kv_runtime::interrupt;
+use rustix::termios::LocalModes;
 
 use self::changes::Changes;
 use self::grids::{clients, members};
@@ -32,7 +36,7 @@ type Login = (Config, Instant);
 
 /// Show live statistics of all members
 ///
-/// It updates every second from the status API and /metrics, so it also works with etcd. Press Ctrl-C to stop it.
+/// It updates every second from the status API and /metrics, so it also works with etcd. Press q or Ctrl-C to stop it.
 /// For each client of kv, WORK is its use of one thread, and WAITING the average number of its calls that wait.
 /// Without a terminal, it prints the statistics once, with all columns: `kv top | cat`.
 #[derive(Debug, Args)]
@@ -80,11 +84,12 @@ impl Top {
                 .result(draw(&sheets, terminal).trim_end(), json.collect());
         }
 
+        interrupt::defer();
         let flags = context.connection_flags();
         tokio::select! {
             failed = self.refresh(&config, changes.as_ref(), &flags) => failed,
-            // End the line with the `^C` that the terminal has echoed.
-            _ = tokio::signal::ctrl_c() => context.write(b"\n"),
+            () = quit_key(context.input()) => Ok(()),
+            () = interrupt::arrived() => Ok(()),
         }
     }
 
@@ -127,6 +132,18 @@ impl Top {
         }
         sheets
     }
+}
+
+/// Returns when the user presses q.
+async fn quit_key(input: impl BufRead + Send + 'static) {
+    if !modes::is_in_background() {
+        let _modes = SavedModes::turn_off(LocalModes::ICANON | LocalModes::ECHO);
+        let pressed = blocking(|| input.bytes().map_while(Result::ok).any(|key| key == b'q'));
+        if pressed.await {
+            return;
+        }
+    }
+    std::future::pending().await
 }
 
 fn draw(sheets: &[Sheet], terminal: Option<Terminal>) -> String {
