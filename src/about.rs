@@ -1,7 +1,6 @@
 //! Top-level commands of `kv`: help, version, completion scripts and manual pages.
 
 use std::ffi::OsString;
-use std::io::Write;
 use std::process::ExitCode;
 
 use kv_cmdline::complete::shells;
@@ -141,11 +140,7 @@ fn suggestion(word: &str) -> String {
 }
 
 fn print(bytes: &[u8]) -> ExitCode {
-    match std::io::stdout().write_all(bytes) {
-        Ok(()) => ExitCode::SUCCESS,
-        // Writing fails if standard output is closed. Exit without a message.
-        Err(_) => ExitCode::FAILURE,
-    }
+    kv_cmdline::end(Voice::Own, kv_cmdline::write_unescaped(bytes))
 }
 
 fn usage_error(message: &str) -> ExitCode {

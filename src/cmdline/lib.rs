@@ -32,7 +32,7 @@ use std::fmt::Display;
 use std::io;
 use std::io::Write;
 use std::process::ExitCode;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, Once};
 
 pub use diagnostics::Diagnostics;
 pub use failure::{Exit, Failure};
@@ -40,6 +40,7 @@ pub use format::Format;
 pub use go_flag::GoFlag;
 pub use grid::Grid;
 pub use headers::show_headers;
+use kv_base::Reason;
 pub use kv_terminal::{self as terminal, Column, Table};
 pub use password::{ask_password, ask_password_on_stderr};
 use terminal::{Colour, Terminal};
@@ -116,8 +117,29 @@ pub fn write(bytes: &[u8]) -> Result<(), Failure> {
 pub fn write_unescaped(bytes: &[u8]) -> Result<(), Failure> {
     let mut output = io::stdout().lock();
     let written = output.write_all(bytes).and_then(|()| output.flush());
-    // The reader has closed the pipe. Exit with 141, like a process killed by SIGPIPE.
-    written.map_err(|_| Failure::reported(Exit::Child(141)))
+    drop(output);
+
+    match written {
+        Ok(()) => Ok(()),
+        // Exit with 141, like a process killed by SIGPIPE.
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+            Err(Failure::reported(Exit::Child(141)))
+        }
+        Err(error) => {
+            report_unwritten(&error);
+            // etcd's tools continue.
+            Failure::reported_if(Voice::current() == Voice::Own)
+        }
+    }
+}
+
+/// Reports the first failed write to standard output, unless the reader has closed the pipe.
+pub fn report_unwritten(error: &io::Error) {
+    static REPORTED: Once = Once::new();
+    if error.kind() != io::ErrorKind::BrokenPipe {
+        let failure = Failure::from(Reason::os(error)).context("cannot write to standard output");
+        REPORTED.call_once(|| print_error(Voice::current(), &failure));
+    }
 }
 
 /// Prints a line on standard output. Exits the process if the write fails.

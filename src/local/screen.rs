@@ -33,9 +33,11 @@ impl Screen {
         let writer = task::spawn("screen", async move {
             let mut out = tokio::io::stdout();
             while let Some(line) = queue.recv().await {
-                // Ignore write errors, so that the cluster keeps running if standard output is closed.
-                let _ = out.write_all(line.as_bytes()).await;
-                let _ = out.flush().await;
+                // The cluster keeps running after a write error.
+                let written = out.write_all(line.as_bytes()).await;
+                if let Err(error) = written.and(out.flush().await) {
+                    kv_cmdline::report_unwritten(&error);
+                }
             }
         });
 
