@@ -13,6 +13,7 @@ use kv_text::go;
 use parking_lot::Mutex;
 
 use super::keys::seeded_bytes;
+use super::load::STALL_TIMEOUT;
 use super::pacer::Plan;
 
 /// How long to wait for a server that has just been started to listen.
@@ -242,11 +243,30 @@ impl Global {
             .collect())
     }
 
+    /// Waits for a call that precedes the load. etcd's tool waits without a limit.
+    pub(crate) async fn prepare<T>(
+        &self,
+        call: impl Future<Output = kv_client::Result<T>>,
+    ) -> Result<T, Failure> {
+        let limit = match self.voice {
+            Voice::Own => STALL_TIMEOUT,
+            Voice::Etcd => Duration::MAX,
+        };
+        let answer = tokio::time::timeout(limit, call).await;
+        let late = |_| {
+            format!(
+                "no answer from {} within {limit:?}; to find out why:  kv doctor",
+                self.endpoints.join(", ")
+            )
+        };
+        Ok(answer.map_err(late)??)
+    }
+
     /// Fails if no server is reachable. Otherwise the load would wait forever and measure nothing.
     async fn reach(&self, client: &Client) -> Result<(), Failure> {
         let reach = client.wait_for_server(START_TIMEOUT);
         if self.dial_timeout.is_zero() {
-            return Ok(reach.await?);
+            return self.prepare(reach).await;
         }
 
         let reached = tokio::time::timeout(self.dial_timeout, reach).await;

@@ -26,11 +26,10 @@ impl LeaseKeepalive {
     pub(crate) async fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let mut leases = Vec::new();
         for client in global.connect().await? {
-            let granted = client
-                .lease()
-                .grant(LeaseGrantRequest { ttl: TTL, id: 0 })
-                .await?;
-            leases.push((client.lease(), granted.id));
+            let lease = client.lease();
+            let grant = lease.grant(LeaseGrantRequest { ttl: TTL, id: 0 });
+            let granted = global.prepare(grant).await?;
+            leases.push((lease, granted.id));
         }
 
         let plan = global.plan(self.total, self.rate);

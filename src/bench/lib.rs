@@ -36,7 +36,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use kv_cmdline::parse::Line;
 use kv_cmdline::{Exit, Failure, Voice, about, driver, help, parse};
 use kv_online::Context;
-use kv_runtime::task;
+use kv_runtime::{interrupt, task};
 use tokio::runtime::Builder;
 
 use self::flags::Global;
@@ -142,7 +142,7 @@ fn usage_error(voice: Voice, failure: &Failure) -> ExitCode {
 /// Reports an error that occurred after parsing. etcd's tool prints only the message, without a prefix.
 fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {
     match outcome {
-        Err(failure) if voice == Voice::Etcd => {
+        Err(failure) if voice == Voice::Etcd && failure.exit != Exit::Signal => {
             kv_cmdline::eprint(&format!("{}{}\n", failure.text(), failure.advice));
             ExitCode::FAILURE
         }
@@ -194,7 +194,14 @@ fn run(voice: Voice, line: &Line<'_>) -> Result<(), Failure> {
         },
         _ => failure,
     });
-    outcome?.print(&global)
+
+    let outcome = outcome?;
+    outcome.print(&global)?;
+    match outcome.failure {
+        Some(failure) if interrupt::has_arrived() => Err(Failure::new(Exit::Signal, failure)),
+        None if interrupt::has_arrived() => Err(Failure::reported(Exit::Signal)),
+        failure => failure.map_or(Ok(()), Err),
+    }
 }
 
 impl Command {

@@ -1,5 +1,9 @@
 //! Runs a load: sends requests on schedule, records their latencies, and shows the progress.
+//!
+//! A request has no timeout of its own, because that would hide the long latencies. As `kv`, the run has limits instead:
+//! see [`Run::limit`].
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
@@ -8,8 +12,8 @@ use futures_util::future::join_all;
 use kv_client::Error;
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Failure, Voice, progress};
-use kv_runtime::task;
 use kv_runtime::task::Task;
+use kv_runtime::{interrupt, task};
 use parking_lot::Mutex;
 
 use super::cost::Meter;
@@ -20,6 +24,21 @@ use super::report::{Outcome, Part, terminal};
 
 /// Maximum number of requests in flight in an open loop. Later ones wait, and the wait counts as latency.
 const MAX_IN_FLIGHT: usize = 1024;
+
+/// After `--duration` or a signal, the requests in flight get this long. Together with [`CLEAN_UP_TIMEOUT`], that is the
+/// default timeout of a request in `kv ctl`.
+const LAST_ANSWERS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time for removing keys or leases after the cluster has left requests unanswered.
+const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Without `--duration`, a run ends if no request has succeeded for this long. That is enough for several elections.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often a run checks its limits.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The width of the progress bar, in columns.
+const BAR_WIDTH: usize = 16;
 
 /// A request whose scheduled send time has come.
 #[derive(Clone, Copy)]
@@ -65,10 +84,9 @@ where
     Fut: Future<Output = Result<(), Error>>,
 {
     let (run, [recorder]) = Run::begin(global, [name]).await?;
-    let recorder = &recorder;
     run.drive(plan, clients.len(), |job| {
         let answer = request(&clients[job.worker % clients.len()], job.n);
-        async move { recorder.ended(job.due, &answer.await) }
+        recorder.measure(job.due, answer)
     })
     .await;
     Ok(run.end().await)
@@ -81,6 +99,11 @@ pub(crate) struct Run {
     meter: Option<Meter>,
     progress: Option<Task>,
     forecast: Arc<Forecast>,
+    voice: Voice,
+    /// Zero if the run ends after a number of requests.
+    pub(crate) duration: Duration,
+    /// True once the run has stopped waiting for answers.
+    has_given_up: Cell<bool>,
 }
 
 /// Estimates when a load ends.
@@ -92,10 +115,23 @@ struct Forecast {
 }
 
 impl Forecast {
+    /// Returns a progress bar, and the time that is left.
+    fn draw(&self, elapsed: Duration) -> Option<String> {
+        self.plan.lock().as_ref()?;
+        let left = self.time_left();
+        let share = left.map_or(0.0, |left| {
+            elapsed.div_duration_f64(elapsed.saturating_add(left))
+        });
+
+        let bar = "=".repeat((share * (BAR_WIDTH - 1) as f64) as usize) + ">";
+        let left = left.map(progress::left).unwrap_or_default();
+        Some(format!("[{bar:BAR_WIDTH$}] {left}"))
+    }
+
     fn time_left(&self) -> Option<Duration> {
         let (plan, start) = (*self.plan.lock())?;
         if !plan.duration.is_zero() {
-            return plan.duration.checked_sub(start.elapsed());
+            return Some(plan.duration.saturating_sub(start.elapsed()));
         }
 
         let sent = self.sent.load(Ordering::Relaxed);
@@ -111,7 +147,10 @@ impl Run {
         names: [&str; KINDS],
     ) -> Result<(Run, [Recorder; KINDS]), Failure> {
         let meter = match global.voice {
-            Voice::Own => Some(Meter::start(&global.config(0)?).await),
+            Voice::Own => {
+                interrupt::defer();
+                Some(Meter::start(&global.config(0)?).await)
+            }
             Voice::Etcd => None,
         };
 
@@ -131,11 +170,14 @@ impl Run {
             forecast,
             recorders: named,
             meter,
+            voice: global.voice,
+            duration: global.duration,
+            has_given_up: Cell::new(false),
         };
         Ok((run, recorders))
     }
 
-    /// Calls `work` for each request of `plan` at its scheduled time, and returns when all have finished.
+    /// Calls `work` for each request of `plan` at its scheduled time, until a signal arrives. Then waits for the answers.
     ///
     /// In a closed loop, each client has one request in flight. An open loop can have up to [`MAX_IN_FLIGHT`] in total,
     /// or one per client if that is more.
@@ -154,16 +196,86 @@ impl Run {
         // The schedule begins once the workers exist. Allocating them takes milliseconds, which would count as latency.
         let pacer = LazyLock::new(|| Pacer::new(plan));
         let workers = (0..worker_count).map(async |worker| {
-            while let Some((n, due)) = pacer.next().await {
+            while let Some((n, due)) = pacer.next().await
+                && !interrupt::has_arrived()
+            {
                 let due = if plan.is_open { due } else { Instant::now() };
                 self.forecast.sent.store(n, Ordering::Relaxed);
                 work(Job { n, due, worker }).await;
             }
         });
-        join_all(workers).await;
+        self.limit(join_all(workers)).await;
+    }
+
+    /// Waits for `work`. As `kv`, gives up soon after `--duration` or a signal, or when the cluster stalls.
+    pub(crate) async fn limit<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            done = work => Some(done),
+            () = self.give_up(), if self.voice == Voice::Own => None,
+        }
+    }
+
+    async fn give_up(&self) {
+        let mut successes = 0;
+        let mut last_success = Instant::now();
+        let mut interrupted = None;
+        while !self.has_given_up.get() {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if std::mem::replace(&mut successes, self.successes()) < successes {
+                last_success = Instant::now();
+            }
+            interrupted = interrupted.or(interrupt::has_arrived().then(Instant::now));
+
+            let is_over = if self.duration.is_zero() {
+                last_success.elapsed() >= STALL_TIMEOUT
+            } else {
+                self.start.elapsed() >= self.duration + LAST_ANSWERS_TIMEOUT
+            };
+            if is_over || interrupted.is_some_and(|at| at.elapsed() >= LAST_ANSWERS_TIMEOUT) {
+                self.has_given_up.set(true);
+            }
+        }
+    }
+
+    fn successes(&self) -> u64 {
+        self.recorders
+            .iter()
+            .map(|(_, recorder)| recorder.successes())
+            .sum()
+    }
+
+    /// Returns how long the load may take to remove its keys or leases.
+    pub(crate) fn clean_up_timeout(&self) -> Duration {
+        if self.has_given_up.get() {
+            CLEAN_UP_TIMEOUT
+        } else {
+            STALL_TIMEOUT
+        }
+    }
+
+    /// Returns why the run is no valid measurement. etcd's tool accepts every run.
+    fn failure(&self) -> Option<Failure> {
+        let has_errors = self
+            .recorders
+            .iter()
+            .any(|(_, recorder)| recorder.failures() > 0);
+        if self.voice == Voice::Etcd || interrupt::has_arrived() {
+            None
+        } else if has_errors && self.successes() == 0 {
+            Some("no request has succeeded; the report lists the errors".into())
+        } else if self.has_given_up.get() && self.duration.is_zero() {
+            Some(Failure::error(format!(
+                "the run has ended early, because no request has succeeded for {STALL_TIMEOUT:?}; to measure through an \
+                 outage, pass --duration"
+            )))
+        } else {
+            None
+        }
     }
 
     pub(crate) async fn end(self) -> Outcome {
+        let failure = self.failure();
         let elapsed = self.start.elapsed();
         if let Some(progress) = self.progress {
             drop(progress);
@@ -180,6 +292,7 @@ impl Run {
         Outcome {
             parts,
             members,
+            failure,
             ..Outcome::default()
         }
     }
@@ -209,23 +322,23 @@ impl Progress {
     ) {
         for second in 1.. {
             tokio::time::sleep_until((start + Duration::from_secs(second)).into()).await;
-            let now = Instant::now();
-            let kinds = recorders.iter();
-            let kinds = kinds.map(|(name, recorder)| (&name[..], recorder.last_second(now)));
-            let text = terminal::second(second, &kinds.collect::<Vec<_>>());
+            let elapsed = format!("{second:>4} s");
+            let rates = terminal::last_second(&recorders, Instant::now());
+            let totals = terminal::totals(&recorders);
 
             match self {
                 Progress::Appending => {
                     // Ignore write errors: the terminal may be gone.
-                    let _ = kv_cmdline::write(format!("{text}\n").as_bytes());
+                    let _ = kv_cmdline::write(format!("{elapsed}{rates}  {totals}\n").as_bytes());
                 }
                 Progress::Overwriting => {
-                    let width = Terminal::errors().map_or(0, |terminal| terminal.width - 1);
-                    let left = forecast.as_ref().and_then(|forecast| forecast.time_left());
-                    let left =
-                        left.map_or(String::new(), |time| format!("  {}", progress::left(time)));
-                    let text = text.chars().take(width.saturating_sub(left.len()));
-                    let text = String::from_iter(text) + &left;
+                    // The echo of Ctrl-C must fit too, or the line could not be cleared.
+                    let width = Terminal::errors().map_or(0, |terminal| terminal.width - 3);
+                    let bar = forecast
+                        .as_ref()
+                        .and_then(|forecast| forecast.draw(start.elapsed()));
+                    let text = format!("{}  {totals}{rates}", bar.unwrap_or(elapsed));
+                    let text = String::from_iter(text.chars().take(width));
                     kv_cmdline::eprint(&format!("\r{text}\x1b[K"));
                 }
             }

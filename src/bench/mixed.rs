@@ -4,6 +4,7 @@
 //! put to event.
 
 use std::cell::Cell;
+use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use kv_api::error::Detailed;
@@ -11,12 +12,14 @@ use kv_api::etcdserverpb::{PutRequest, RangeRequest, TxnRequest, WatchResponse};
 use kv_api::mvccpb::KeyValue;
 use kv_client::{Client, Keys, Watcher};
 use kv_cmdline::{Failure, OWN};
+use kv_runtime::interrupt;
+use tokio::sync::watch;
 
 use super::flags::Global;
 use super::keys::{KeySpace, random_bytes};
-use super::load::{Run, Shares};
+use super::load::{Run, STALL_TIMEOUT, Shares};
 use super::recorder::Recorder;
-use super::report::Outcome;
+use super::report::{Outcome, Part};
 use super::txn::put;
 
 /// The number of keys in one range request.
@@ -29,9 +32,6 @@ const BYTES_PER_TXN: usize = 1 << 20;
 
 /// Bytes at the start of each value that hold the scheduled send time of its put.
 const STAMP_BYTES: usize = 8;
-
-/// Timeout for an expected watch event. It must exceed the 16 s that a client needs to detect an unresponsive member.
-const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(clap::Args)]
 #[command(next_help_heading = OWN)]
@@ -94,8 +94,6 @@ struct Workload {
     start: Instant,
     /// For each key, the revision of the newest acknowledged write.
     revisions: Vec<Cell<i64>>,
-    /// True once all writes have been sent.
-    is_written: Cell<bool>,
 }
 
 impl Mixed {
@@ -112,13 +110,15 @@ impl Mixed {
             filler: (self.val_size - STAMP_BYTES as i64).max(0),
             start: Instant::now(),
             revisions: vec![Cell::new(0); keys.size() as usize],
-            is_written: Cell::new(false),
         };
 
-        let all = Keys::prefix(workload.prefix.as_bytes());
-        let created = workload.create_keys(&control_client).await?;
-        let request = all.clone().watch_from(created + 1);
-        let mut watcher = control_client.watch().create(request).await?;
+        interrupt::defer();
+        let (mut watcher, created) = match workload.prepare(global, &control_client).await {
+            Ok(prepared) => prepared,
+            Err(failure) => return Ok(workload.abandon(&control_client, failure).await),
+        };
+        // The revision up to which the watcher has received the events.
+        let (reached, mut progress) = watch::channel(created);
 
         let names = ["put", "get", "range", "watch", "put-to-watch"];
         let (run, recorders) = Run::begin(global, names).await?;
@@ -132,27 +132,39 @@ impl Mixed {
                 let key = workload.keys.pick(job.n);
                 let workload = &workload;
                 let recorder = &recorders[kind];
-                async move {
-                    let done = match KINDS[kind] {
+                recorder.measure(job.due, async move {
+                    match KINDS[kind] {
                         "put" => workload.put(client, key, job.due).await,
                         "get" => workload.read(client, key, 1).await,
                         "range" => workload.read(client, key, KEYS_PER_RANGE).await,
                         _ => workload.watch(watch, key).await,
-                    };
-                    recorder.ended(job.due, &done);
-                }
+                    }
+                })
             })
             .await;
 
-            let ended = workload.end(&control_client).await;
-            workload.is_written.set(true);
-            ended
+            let newest = workload.revisions.iter().map(Cell::get).max();
+            let received = progress.wait_for(|reached| Some(*reached) >= newest);
+            if run.limit(received).await.is_none() {
+                recorders[4].failure("events are missing");
+            }
         };
-        let ended = tokio::try_join!(requests, workload.listen(&mut watcher, &recorders[4]));
+        let listening = async {
+            let Err(error) = workload.listen(&mut watcher, &recorders[4], reached).await;
+            recorders[4].failure(&error.to_string());
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = requests => {}
+            () = listening => {}
+        }
+        drop(watcher);
 
-        let outcome = run.end().await.own_load();
-        control_client.kv().delete(all.deletion()).await?;
-        ended?;
+        // The deletion is no part of the members' costs, so it follows their last sample.
+        let deadline = Instant::now() + run.clean_up_timeout();
+        let mut outcome = run.end().await.own_load();
+        let deleted = workload.delete_keys(&control_client, deadline).await;
+        outcome.failure = deleted.err().or(outcome.failure);
         Ok(outcome)
     }
 }
@@ -162,10 +174,8 @@ impl Workload {
         format!("{}{number:010}", self.prefix).into()
     }
 
-    /// Returns the key that marks the end of the load. It is written after all other keys, so its event is the last
-    /// one.
-    fn last_key(&self) -> Vec<u8> {
-        format!("{}end", self.prefix).into()
+    fn all_keys(&self) -> Keys {
+        Keys::prefix(self.prefix.as_bytes())
     }
 
     fn value(&self, due: Instant) -> Vec<u8> {
@@ -173,8 +183,8 @@ impl Workload {
         [&due.to_be_bytes()[..], &random_bytes(self.filler)].concat()
     }
 
-    /// Writes every key once. Returns the revision of the last write.
-    async fn create_keys(&self, client: &Client) -> kv_client::Result<i64> {
+    /// Writes every key once, and watches the later changes. Also returns the revision of the last write.
+    async fn prepare(&self, global: &Global, client: &Client) -> Result<(Watcher, i64), Failure> {
         let keys: Vec<u64> = (0..self.keys.size()).collect();
         // Put only as many keys into one transaction as stay below the server's request size limit.
         let fitting = BYTES_PER_TXN / (self.filler as usize + STAMP_BYTES);
@@ -184,19 +194,45 @@ impl Workload {
             let puts = keys
                 .iter()
                 .map(|key| put(self.key(*key), self.value(self.start)));
-            let answer = client.kv().txn(TxnRequest::of(puts)).await?;
+            let answer = global
+                .prepare(client.kv().txn(TxnRequest::of(puts)))
+                .await?;
             revision = answer.header.unwrap_or_default().revision;
             for key in keys {
                 self.revisions[*key as usize].set(revision);
             }
+            interrupt::check()?;
         }
-        Ok(revision)
+
+        let request = self.all_keys().watch_from(revision + 1);
+        let watcher = global.prepare(client.watch().create(request)).await?;
+        Ok((watcher, revision))
     }
 
-    /// Writes the key that marks the end of the load. Its watch event stops `listen`.
-    async fn end(&self, client: &Client) -> kv_client::Result<()> {
-        let last = PutRequest::new(self.last_key(), "");
-        client.kv().put(last).await.map(drop)
+    /// Ends a run whose keys could not be created. Its report has only that error.
+    async fn abandon(&self, client: &Client, failure: Failure) -> Outcome {
+        if let Err(kept) = self
+            .delete_keys(client, Instant::now() + STALL_TIMEOUT)
+            .await
+        {
+            kv_cmdline::remark(format_args!("Warning: {}", kept.text()));
+        }
+
+        let recorder = Recorder::new(self.start);
+        recorder.failure(failure.text());
+        Outcome {
+            parts: vec![Part::new("put", recorder.report(self.start.elapsed()))],
+            is_ours: true,
+            failure: Some(failure.context("cannot create the keys")),
+            ..Outcome::default()
+        }
+    }
+
+    async fn delete_keys(&self, client: &Client, deadline: Instant) -> Result<(), Failure> {
+        let kv = client.with_timeout(Some(deadline - Instant::now())).kv();
+        let deleted = kv.delete(self.all_keys().deletion()).await;
+        let kept = |error| format!("keys may remain below {}: {error}", self.prefix).into();
+        deleted.map(drop).map_err(kept)
     }
 
     async fn put(&self, client: &Client, key: u64, due: Instant) -> kv_client::Result<()> {
@@ -225,39 +261,33 @@ impl Workload {
         Ok(())
     }
 
-    /// Receives all events up to the end marker, and records their latencies.
-    async fn listen(&self, watcher: &mut Watcher, received: &Recorder) -> kv_client::Result<()> {
-        let last_key = self.last_key();
-        // The end marker has no value, and so no latency.
+    /// Records the latency of each event, and publishes its revision in `reached`.
+    async fn listen(
+        &self,
+        watcher: &mut Watcher,
+        received: &Recorder,
+        reached: watch::Sender<i64>,
+    ) -> kv_client::Result<Infallible> {
         let due = |kv: &KeyValue| {
             let nanos = u64::from_be_bytes(*kv.value.first_chunk()?);
             Some(self.start + Duration::from_nanos(nanos))
         };
 
         loop {
-            let is_written = self.is_written.get();
-            let response = match next(watcher).await {
-                // While the load is running, a timeout does not prove that an event is missing.
-                Err(kv_client::Error::DeadlineExceeded) if !is_written => continue,
-                response => response?,
-            };
-
+            let response = next(watcher).await?;
             let now = Instant::now();
             let mut kvs = response.events.iter().filter_map(|event| event.kv.as_ref());
             received.latencies(now, kvs.clone().filter_map(due).map(|due| now - due));
-            if kvs.any(|kv| kv.key == last_key) {
-                return Ok(());
+            if let Some(last) = kvs.next_back() {
+                reached.send_replace(last.mod_revision);
             }
         }
     }
 }
 
-/// Waits for the watcher's next response. Fails after [`EVENT_TIMEOUT`], or if the server cancels the watcher.
+/// Waits for the watcher's next response. Fails if the server cancels the watcher.
 async fn next(watcher: &mut Watcher) -> kv_client::Result<WatchResponse> {
-    let Ok(response) = tokio::time::timeout(EVENT_TIMEOUT, watcher.next()).await else {
-        return Err(kv_client::Error::DeadlineExceeded);
-    };
-    let response = response.ok_or(kv_client::Error::Canceled)??;
+    let response = watcher.next().await.ok_or(kv_client::Error::Canceled)??;
     if response.canceled {
         let reason = response.cancel_reason;
         return Err(Detailed::WatchEnded { reason }.into());

@@ -9,6 +9,7 @@ use kv_api::etcdserverpb::TxnRequest;
 use kv_api::kvpb::Origin;
 use kv_base::tables::Batch;
 use kv_cmdline::{Failure, Voice};
+use kv_runtime::interrupt;
 use kv_state::mvcc::Store;
 use kv_storage::tables::Tables;
 
@@ -90,9 +91,12 @@ impl Mvcc {
             );
         }
 
-        let name = format!("kv-mvcc-bench-{}", std::process::id());
+        let name = format!("kv-mvcc-bench-{:016x}", fastrand::u64(..));
         let dir = std::env::temp_dir().join(name);
-        fs::create_dir_all(&dir)?;
+
+        interrupt::defer();
+        fs::create_dir_all(std::env::temp_dir())?;
+        fs::create_dir(&dir)?;
         let measured = self.measure(put, &dir, global);
         fs::remove_dir_all(&dir)?;
         measured
@@ -111,7 +115,11 @@ impl Mvcc {
         let recorder = Recorder::new(start);
         let mut flushed = start;
         let mut waiting = 0;
-        for _ in 0..wanted.total {
+
+        let plan = global.plan(wanted.total, 0);
+        let is_due =
+            |number: &u64| plan.includes(*number, start.elapsed()) && !interrupt::has_arrived();
+        for _ in (0..).take_while(is_due) {
             let pairs = (0..puts_per_txn).map(|_| {
                 (
                     random_bytes(wanted.key_size),

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kv_cmdline::Failure;
-use kv_runtime::{os, threads};
+use kv_runtime::{interrupt, os, threads};
 use tokio::sync::Semaphore;
 
 /// The number and rate of the requests in a load.
@@ -49,7 +49,7 @@ impl Plan {
 
     /// Returns true if request `number`, which is scheduled `after` the start, is within the load's limits on count and
     /// duration.
-    fn includes(&self, number: u64, after: Duration) -> bool {
+    pub(crate) fn includes(&self, number: u64, after: Duration) -> bool {
         number < self.total && (self.duration.is_zero() || after < self.duration)
     }
 }
@@ -106,7 +106,7 @@ fn keep_rate(plan: Plan, start: Instant, due: &Weak<Semaphore>) {
 
     for number in 0..plan.total {
         let after = plan.due_after(number);
-        if !plan.includes(number, after) {
+        if !plan.includes(number, after) || interrupt::has_arrived() {
             break;
         }
 

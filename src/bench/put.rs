@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use kv_api::etcdserverpb::{CompactionRequest, HashKvRequest, PutRequest, StatusRequest};
 use kv_client::{Client, Keys};
 use kv_cmdline::{Failure, OWN};
-use kv_runtime::task;
+use kv_runtime::{interrupt, task};
 use kv_text::{format_duration, go, human_size};
 
 use super::flags::Global;
@@ -74,8 +74,15 @@ impl Put {
         let mut outcome = measured.await?.with_blank_lines();
         drop(compactor);
 
-        if self.check_hashkv {
-            outcome.remarks = hash(global).await?;
+        if self.check_hashkv && outcome.failure.is_none() {
+            tokio::select! {
+                biased;
+                () = interrupt::arrived() => {}
+                hashed = hash(global) => match hashed {
+                    Ok(remarks) => outcome.remarks = remarks,
+                    Err(failure) => outcome.failure = Some(failure),
+                },
+            }
         }
         Ok(outcome)
     }

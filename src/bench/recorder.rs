@@ -51,6 +51,15 @@ impl Second {
     }
 }
 
+/// Records a failure when it is dropped.
+struct Unanswered<'a>(&'a Recorder);
+
+impl Drop for Unanswered<'_> {
+    fn drop(&mut self) {
+        self.0.failure("no answer before the end of the run");
+    }
+}
+
 impl Recorder {
     pub(crate) fn new(start: Instant) -> Recorder {
         let digits =
@@ -64,8 +73,16 @@ impl Recorder {
         })))
     }
 
-    /// Records a request that has just finished and was due at `due`.
-    pub(crate) fn ended<T, E: ToString>(&self, due: Instant, outcome: &Result<T, E>) {
+    /// Records the result of a request that was due at `due`. It counts as failed if the run ends before it.
+    pub(crate) async fn measure<T>(
+        &self,
+        due: Instant,
+        request: impl Future<Output = kv_client::Result<T>>,
+    ) {
+        let unanswered = Unanswered(self);
+        let outcome = request.await;
+        std::mem::forget(unanswered);
+
         match outcome {
             Ok(_) => self.success(due),
             Err(error) => self.failure(&error.to_string()),
@@ -108,12 +125,19 @@ impl Recorder {
         *errors.entry(name.to_string()).or_default() += 1;
     }
 
-    /// Returns the statistics of the last complete second, and the number of successful requests so far.
-    pub(crate) fn last_second(&self, now: Instant) -> (Second, u64) {
+    pub(crate) fn successes(&self) -> u64 {
+        self.0.lock().latencies.len()
+    }
+
+    pub(crate) fn failures(&self) -> u64 {
+        self.0.lock().errors.values().sum()
+    }
+
+    /// Returns the statistics of the last complete second.
+    pub(crate) fn last_second(&self, now: Instant) -> Second {
         let mut measurements = self.0.lock();
         measurements.advance_to(now);
-        let last = measurements.seconds.last().copied().unwrap_or_default();
-        (last, measurements.latencies.len())
+        measurements.seconds.last().copied().unwrap_or_default()
     }
 
     /// Builds the report of a run that took `elapsed`.

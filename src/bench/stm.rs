@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use kv_api::etcdserverpb::compare::TargetUnion;
 use kv_api::etcdserverpb::{RangeRequest, TxnRequest};
 use kv_api::v3lockpb::{LockRequest, UnlockRequest};
@@ -12,7 +13,7 @@ use kv_cmdline::Failure;
 
 use super::flags::Global;
 use super::keys::{key, random_bytes};
-use super::load;
+use super::load::Run;
 use super::report::Outcome;
 use super::txn::put;
 
@@ -132,7 +133,7 @@ impl Stm {
         let isolation = self.check()?;
         let mut clients = Vec::new();
         for client in global.connect().await? {
-            let lock = self.lock(&client).await?;
+            let lock = global.prepare(self.lock(&client)).await?;
             clients.push((client, lock));
         }
 
@@ -140,16 +141,22 @@ impl Stm {
         // With a lock, force a closed loop: each client's lock serves one transaction at a time, so the client must
         // wait for each response.
         plan.is_open &= self.stm_locker == "stm";
-        let measured = load::run(global, "stm", &clients, plan, |(client, lock), _| {
-            lock.around(client, self.apply(client, isolation))
-        });
-        let outcome = measured.await?;
 
-        for (_, lock) in clients {
+        let (run, [recorder]) = Run::begin(global, ["stm"]).await?;
+        run.drive(plan, clients.len(), |job| {
+            let (client, lock) = &clients[job.worker % clients.len()];
+            recorder.measure(job.due, lock.around(client, self.apply(client, isolation)))
+        })
+        .await;
+
+        let closing = clients.into_iter().map(async |(_, lock)| {
             if let Lock::Client(session) | Lock::Rpc(session) = lock {
                 session.close().await;
             }
-        }
+        });
+        // A lease that is not revoked expires.
+        let closing = tokio::time::timeout(run.clean_up_timeout(), join_all(closing));
+        let (outcome, _) = tokio::join!(run.end(), closing);
         Ok(outcome)
     }
 

@@ -142,7 +142,7 @@ impl TxnMixed {
             counts[usize::from(writes)].fetch_add(1, Ordering::Relaxed);
             let recorder = &recorders[usize::from(writes)];
             let kv = clients[job.worker % clients.len()].kv();
-            async move { recorder.ended(job.due, &kv.txn(request).await) }
+            recorder.measure(job.due, async move { kv.txn(request).await })
         })
         .await;
 

@@ -10,7 +10,7 @@ use kv_api::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
 use kv_api::mvccpb::Event;
 use kv_client::{Cause, Client, Keys, MAX_UNREAD_BYTES, MAX_UNREAD_RESPONSES};
 use kv_cmdline::Failure;
-use kv_runtime::task;
+use kv_runtime::{interrupt, task};
 
 use super::flags::Global;
 use super::keys::{KeySpace, key, random_bytes};
@@ -121,9 +121,10 @@ impl Watch {
         };
 
         let clients = global.connect().await?;
-        let (run, [created]) = Run::begin(global, ["watch-make"]).await?;
-        let streams = fan_out.create(&clients, &created).await?;
-        let creation = run.end().await;
+        let (creation, streams) = fan_out.create(global, &clients).await?;
+        let Some(streams) = streams else {
+            return Ok(creation);
+        };
 
         let (run, [received]) = Run::begin(global, ["watch-put"]).await?;
         fan_out
@@ -149,9 +150,10 @@ impl WatchLatency {
         };
 
         let clients = global.connect().await?;
-        let streams = fan_out
-            .create(&clients, &Recorder::new(Instant::now()))
-            .await?;
+        let (creation, streams) = fan_out.create(global, &clients).await?;
+        let Some(streams) = streams else {
+            return Ok(creation);
+        };
 
         let names = ["watch-latency-put", "watch-latency-watch"];
         let (run, [put, received]) = Run::begin(global, names).await?;
@@ -174,7 +176,7 @@ impl WatchGet {
         let mut first = 0;
         for n in 0..self.events.max(1) {
             let request = PutRequest::new(KEY, n.to_string());
-            let response = clients[0].kv().put(request).await?;
+            let response = global.prepare(clients[0].kv().put(request)).await?;
             let revision = response.header.unwrap_or_default().revision;
             if n == 0 {
                 first = revision;
@@ -188,7 +190,7 @@ impl WatchGet {
         };
         let reader = clients[0].with_new_connections()?;
         // Warm up, because the first request also waits for the connection.
-        reader.kv().range(request.clone()).await?;
+        global.prepare(reader.kv().range(request.clone())).await?;
 
         let streams =
             (0..self.streams.max(1) as usize).map(|n| Stream::open(&clients[n % clients.len()]));
@@ -203,7 +205,7 @@ impl WatchGet {
         let received = Recorder::new(run.start);
         let is_over = Cell::new(false);
         let listening = async {
-            let received = listen(streams, run.start, &received).await;
+            let received = listen(streams, &run, &received).await;
             is_over.set(true);
             received
         };
@@ -211,14 +213,14 @@ impl WatchGet {
             // Send at least one range request, even if the watchers finish before the first response.
             loop {
                 let due = Instant::now();
-                reads.ended(due, &reader.kv().range(request.clone()).await);
+                reads.measure(due, reader.kv().range(request.clone())).await;
                 if is_over.get() {
                     break;
                 }
             }
         };
 
-        let (received, ()) = tokio::join!(listening, reading);
+        let (received, _) = tokio::join!(listening, run.limit(reading));
         received?;
         let headings = ["Get during watch summary:\n".into()];
         Ok(run.end().await.with_headings(headings))
@@ -226,8 +228,29 @@ impl WatchGet {
 }
 
 impl FanOut {
+    /// Measures the creation of the watchers. Returns no streams if that has ended early.
+    async fn create(
+        &self,
+        global: &Global,
+        clients: &[Client],
+    ) -> Result<(Outcome, Option<Vec<Stream>>), Failure> {
+        let (mut run, [created]) = Run::begin(global, ["watch-make"]).await?;
+        // `--duration` applies to the puts.
+        run.duration = Duration::ZERO;
+
+        let streams = tokio::select! {
+            streams = run.limit(self.open_streams(clients, &created)) => streams.transpose()?,
+            () = interrupt::arrived() => None,
+        };
+        Ok((run.end().await, streams))
+    }
+
     /// Creates the watchers one at a time, and records how long each creation takes.
-    async fn create(&self, clients: &[Client], created: &Recorder) -> Result<Vec<Stream>, Failure> {
+    async fn open_streams(
+        &self,
+        clients: &[Client],
+        created: &Recorder,
+    ) -> Result<Vec<Stream>, Failure> {
         let mut puts: HashMap<&[u8], u64> = HashMap::new();
         let keys = self.keys.len() as u64;
         for (n, key) in self.keys.iter().enumerate() {
@@ -274,28 +297,39 @@ impl FanOut {
             let kv = clients[job.worker % clients.len()].kv();
 
             async move {
-                let answer = kv.put(request).await;
-                match (puts, answer) {
-                    (Some(puts), answer) => puts.ended(job.due, &answer),
-                    (None, Err(error)) => received.failure(&error.to_string()),
-                    (None, Ok(_)) => {}
+                let answer = kv.put(request);
+                if let Some(puts) = puts {
+                    puts.measure(job.due, answer).await;
+                } else if let Err(error) = answer.await {
+                    received.failure(&error.to_string());
                 }
             }
         });
 
-        let ((), listened) = tokio::join!(putting, listen(streams, run.start, received));
+        let ((), listened) = tokio::join!(putting, listen(streams, run, received));
         listened
     }
 }
 
-/// Reads all streams until each has received its expected events.
-async fn listen(streams: Vec<Stream>, start: Instant, received: &Recorder) -> Result<(), Failure> {
+/// Reads all streams until each has received its expected events. After a signal, their puts are no longer sent.
+async fn listen(streams: Vec<Stream>, run: &Run, received: &Recorder) -> Result<(), Failure> {
     let mut readers = task::Set::default();
     for stream in streams {
-        readers.spawn("read events", stream.read(start, received.clone()));
+        readers.spawn("read events", stream.read(run.start, received.clone()));
     }
-    while let Some(reader) = readers.join_next().await {
-        reader.map_err(|error| error.to_string())?;
+
+    let reading = async {
+        while let Some(reader) = readers.join_next().await {
+            reader.map_err(|error| error.to_string())?;
+        }
+        Ok::<_, Failure>(())
+    };
+    tokio::select! {
+        read = run.limit(reading) => match read {
+            Some(read) => read?,
+            None => received.failure("events are missing"),
+        },
+        () = interrupt::arrived() => {}
     }
     Ok(())
 }

@@ -572,7 +572,7 @@ async fn benchmark_authenticates_as_the_given_user() {
     let (anonymous, root) = on_blocking_thread(move || {
         let words = ["put", "--total=10"];
         let root = [&words[..], &["--user=root:secret"]].concat();
-        (bench("kv", &url, &words), bench("kv", &url, &root))
+        (bench("benchmark", &url, &words), bench("kv", &url, &root))
     })
     .await;
     assert!(

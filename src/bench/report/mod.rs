@@ -27,6 +27,8 @@ pub(crate) struct Outcome {
     pub(crate) remarks: String,
     /// True if etcd's tool has no such load, so that its report format does not apply.
     pub(crate) is_ours: bool,
+    /// The error with which the command ends after its report.
+    pub(crate) failure: Option<Failure>,
 }
 
 /// The report of one request type, and the text that etcd's tool prints before and after it.
@@ -79,6 +81,7 @@ impl Outcome {
     pub(crate) fn then(mut self, rest: Outcome) -> Outcome {
         self.parts.extend(rest.parts);
         self.members = rest.members;
+        self.failure = self.failure.or(rest.failure);
         self.remarks.push_str(&rest.remarks);
         self
     }

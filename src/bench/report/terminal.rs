@@ -1,6 +1,7 @@
 //! The human-readable report: tables, with latencies in milliseconds.
 
 use std::fmt::Write;
+use std::time::Instant;
 
 use hdrhistogram::Histogram;
 use kv_cmdline::Grid;
@@ -9,7 +10,7 @@ use kv_text::human_size;
 
 use super::{Outcome, Part};
 use crate::cost::Member;
-use crate::recorder::Second;
+use crate::recorder::Recorder;
 
 const BAR: usize = 40;
 
@@ -107,25 +108,36 @@ fn millis(nanos: u64) -> String {
     }
 }
 
-/// Formats the progress line for one second. It ends with the number of requests so far.
-pub(crate) fn second(second: u64, kinds: &[(&str, (Second, u64))]) -> String {
-    let mut out = format!("{second:>4} s");
-    for (name, (last, _)) in kinds {
+/// Formats the rate and the latencies of each request type in the last second.
+pub(crate) fn last_second(recorders: &[(String, Recorder)], now: Instant) -> String {
+    let mut out = String::new();
+    for (name, recorder) in recorders {
+        let last = recorder.last_second(now);
         let _ = write!(out, "  {name} {}/s", last.requests);
         if last.requests > 0 {
             let p50 = millis(last.p50);
             let p99 = millis(last.p99);
             let max = millis(last.max);
-            let _ = match kinds.len() {
+            let _ = match recorders.len() {
                 1 => write!(out, "  p50 {p50}, p99 {p99}, max {max}"),
                 _ => write!(out, " p99 {p99}"),
             };
         }
     }
-
-    let all: u64 = kinds.iter().map(|(_, (_, count))| count).sum();
-    let _ = write!(out, "  {all} done");
     out
+}
+
+/// Formats the number of requests so far.
+pub(crate) fn totals(recorders: &[(String, Recorder)]) -> String {
+    let done: u64 = recorders
+        .iter()
+        .map(|(_, recorder)| recorder.successes())
+        .sum();
+    let failed: u64 = recorders
+        .iter()
+        .map(|(_, recorder)| recorder.failures())
+        .sum();
+    format!("{done} done, {failed} failed")
 }
 
 /// Returns the upper bound and the share of requests for each histogram bucket. The bounds double, so that both the
