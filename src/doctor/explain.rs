@@ -9,6 +9,7 @@ use kv_api::etcdserverpb::{
     AuthRoleGetRequest, AuthUserGetRequest, AuthUserListRequest, StatusResponse,
 };
 use kv_client::{Cause, Client, Config};
+use kv_cmdline::terminal::escaped;
 use kv_cmdline::{Diagnostics, Failure};
 
 use super::cluster::{Cluster, has_full_disk, own_certificate};
@@ -188,8 +189,8 @@ async fn permissions(client: &Client, config: &Config) -> kv_client::Result<Diag
         let permissions = client.auth().role_get(request).await?.perm;
         let permissions = permissions.iter().map(|permission| {
             let kind = permission.perm_type().as_str_name().to_lowercase();
-            let key = permission.key.escape_ascii();
-            let end = permission.range_end.escape_ascii();
+            let key = escaped(&permission.key);
+            let end = escaped(&permission.range_end);
             if permission.range_end.is_empty() {
                 format!("{kind} {key}")
             } else {

@@ -6,7 +6,7 @@ use kv_api::etcdserverpb::ResponseHeader;
 use kv_api::json;
 use kv_api::json::{Escape, ShowBytes};
 use kv_api::mvccpb::KeyValue;
-use kv_cmdline::terminal::{Colour, Terminal};
+use kv_cmdline::terminal::{Colour, Terminal, escaped};
 use kv_cmdline::{Failure, Format, Grid};
 use kv_text::{go, human_size};
 use prost::Message;
@@ -220,6 +220,14 @@ impl Page {
         }
     }
 
+    /// Returns a key as a part of a line. A terminal gets escapes, so that a binary key does not spoil the line.
+    pub fn key_in_line(&self, key: &[u8]) -> Vec<u8> {
+        match self.options.terminal {
+            Some(_) => escaped(key).into_bytes(),
+            None => key.to_vec(),
+        }
+    }
+
     /// Writes a value, decoded if requested.
     pub fn value(&mut self, bytes: &[u8]) {
         let content = if self.options.decode {
@@ -296,7 +304,7 @@ impl Page {
 /// Escapes or describes binary data, which a terminal could interpret as control sequences.
 fn escape_binary(bytes: &[u8]) -> String {
     if bytes.len() <= MAX_ESCAPED_BYTES {
-        return bytes.escape_ascii().to_string();
+        return escaped(bytes);
     }
     let kind = kv_decode::kind(bytes);
     let size = human_size(bytes.len() as u64);

@@ -26,6 +26,13 @@ pub fn escape(bytes: &[u8], out: &mut String) -> usize {
     width
 }
 
+/// Like [`escape`], but returns the text. Use it for each key that a person reads.
+pub fn escaped(bytes: &[u8]) -> String {
+    let mut text = String::new();
+    escape(bytes, &mut text);
+    text
+}
+
 fn escape_all(bytes: &[u8], out: &mut String) -> usize {
     let start = out.len();
     for byte in bytes {

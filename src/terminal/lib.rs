@@ -14,7 +14,7 @@ use std::io;
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
 
-pub use escape::escape;
+pub use escape::{escape, escaped};
 pub use table::{Column, Table};
 
 /// Properties of the terminal that an output stream is connected to.

@@ -161,10 +161,12 @@ pub fn quote_for_shell(word: &str) -> String {
     }
 }
 
-/// Like [`quote_for_shell`], but keeps all bytes. If one is not printable ASCII, it uses the `$'…'` of bash and zsh.
+/// Like [`quote_for_shell`], but keeps all bytes. Unless they are printable text, it uses the `$'…'` of bash and zsh.
 pub fn quote_bytes_for_shell(word: &[u8]) -> String {
-    if word.iter().all(|byte| matches!(byte, b' '..=b'~')) {
-        quote_for_shell(&String::from_utf8_lossy(word))
+    if let Ok(text) = str::from_utf8(word)
+        && text.chars().all(go::is_printable)
+    {
+        quote_for_shell(text)
     } else {
         // Write a quote as `\x27`. A shell that does not support `$'…'` would end the word at `\'`.
         let escaped = word.escape_ascii().to_string().replace('\'', "x27");

@@ -2,6 +2,7 @@
 
 use kv_api::etcdserverpb::{HashKvRequest, RangeRequest};
 use kv_client::Keys;
+use kv_cmdline::terminal::escaped;
 use kv_online::side::{Result, Side, Stop};
 use prost::Message;
 
@@ -43,7 +44,7 @@ pub(crate) async fn compare(source: &Side, target: &Side, revision: i64) -> Resu
         let mut pairs = (0..limit).map(|at| (ours.kvs.get(at), theirs.kvs.get(at)));
         if let Some((ours, theirs)) = pairs.find(|(ours, theirs)| ours != theirs) {
             let key = ours.into_iter().chain(theirs).map(|kv| &kv.key).min();
-            let key = key.expect("one of the two exists").escape_ascii();
+            let key = escaped(key.expect("one of the two exists"));
             return Err(differ(
                 source,
                 target,

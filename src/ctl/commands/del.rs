@@ -8,6 +8,7 @@ use bytes::Bytes;
 use clap::Args;
 use kv_api::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, RangeRequest};
 use kv_client::history::Keys;
+use kv_cmdline::terminal::escaped;
 use kv_cmdline::{Failure, Format, OWN, progress};
 use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
@@ -149,7 +150,7 @@ impl fmt::Display for Preview {
         write!(f, "{} to delete", counted(self.count as usize, "key"))?;
         self.keys
             .iter()
-            .try_for_each(|key| write!(f, "\n  {}", key.escape_ascii()))?;
+            .try_for_each(|key| write!(f, "\n  {}", escaped(key)))?;
         let others = self.count - self.keys.len() as i64;
         match others {
             0 => Ok(()),

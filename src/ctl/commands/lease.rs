@@ -350,6 +350,7 @@ impl Render for Remaining {
         let mut line =
             format!("lease {id} granted with TTL({granted_ttl}s), remaining({ttl}s)").into_bytes();
         if self.keys {
+            let keys = Vec::from_iter(keys.iter().map(|key| page.key_in_line(key)));
             line.extend(b", attached keys([");
             line.extend(keys.join(&b' '));
             line.extend(b"])");

@@ -286,16 +286,19 @@ impl Granted {
         let permissions = self.response.perm.iter();
         for permission in permissions.filter(|permission| all.contains(&permission.perm_type())) {
             let Permission { key, range_end, .. } = permission;
+            let start = page.key_in_line(key);
             let mut line = b"\t".to_vec();
             match &range_end[..] {
-                [] => line.extend(key),
-                [0] => line.extend([b"[", &key[..], b", <open ended>"].concat()),
-                end => line.extend([b"[", &key[..], b", ", end, b")"].concat()),
+                [] => line.extend(&start),
+                [0] => line.extend([b"[", &start[..], b", <open ended>"].concat()),
+                end => {
+                    line.extend([b"[", &start[..], b", ", &page.key_in_line(end), b")"].concat())
+                }
             }
             let is_prefix =
                 !range_end.is_empty() && !key.is_empty() && prefix_end(key) == *range_end;
             if is_prefix {
-                line.extend([b" (prefix ", &key[..], b")"].concat());
+                line.extend([b" (prefix ", &start[..], b")"].concat());
             }
             page.verbatim(&line);
         }

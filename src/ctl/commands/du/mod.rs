@@ -204,7 +204,7 @@ impl Usage {
     }
 
     fn sum_of(&mut self, key: &[u8], typed: usize) -> &mut Sum {
-        let name = group(key, typed).escape_ascii().to_string();
+        let name = terminal::escaped(group(key, typed));
         let is_known = self.0.len() < MAX_PREFIXES || self.0.contains_key(&name);
         let name = if is_known { name } else { OTHERS.into() };
         self.0.entry(name).or_default()

@@ -133,7 +133,7 @@ fn decoded(value: &[u8]) -> Option<String> {
 fn plain(value: &[u8]) -> String {
     match str::from_utf8(value) {
         Ok(text) => text.into(),
-        Err(_) if value.len() <= MAX_ESCAPED_BYTES => value.escape_ascii().to_string(),
+        Err(_) if value.len() <= MAX_ESCAPED_BYTES => kv_cmdline::terminal::escaped(value),
         Err(_) => {
             let size = human_size(value.len() as u64);
             let checksum = crc32c::crc32c(value);

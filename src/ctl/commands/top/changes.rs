@@ -95,7 +95,7 @@ fn prefix(key: &[u8], below: &str) -> String {
     } else {
         first
     };
-    shown.escape_ascii().to_string()
+    kv_cmdline::terminal::escaped(shown)
 }
 
 #[cfg(test)]
