@@ -222,6 +222,9 @@ impl Global {
 
     /// Opens the connections; client `i` uses connection `i % conns`.
     pub(crate) async fn connect(&self) -> Result<Vec<Client>, Failure> {
+        if self.voice == Voice::Own {
+            kv_cmdline::check_endpoints(&self.endpoints)?;
+        }
         kv_cmdline::warn_of_ignored_setting(self.voice, &self.config(0)?);
 
         let mut connections = Vec::new();

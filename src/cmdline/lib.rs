@@ -94,6 +94,22 @@ pub fn warn_of_ignored_setting(voice: Voice, config: &kv_client::Config) {
     }
 }
 
+/// Fails if none of `endpoints` can ever be dialled.
+pub fn check_endpoints(endpoints: &[String]) -> Result<(), Failure> {
+    let example = "such as --endpoints=127.0.0.1:2379";
+    let lacks_port = |endpoint: &String| kv_net::Address::read(endpoint).1.lacks_port();
+    match endpoints.first() {
+        None => Err(Failure::new(
+            Exit::BadConnection,
+            format!("--endpoints is empty: expected an address, {example}"),
+        )),
+        Some(first) if endpoints.iter().all(lacks_port) => Err(Failure::error(format!(
+            "missing port in the endpoint {first:?}: expected a host and a port, {example}"
+        ))),
+        Some(_) => Ok(()),
+    }
+}
+
 /// Prints `text` on standard error without adding a newline.
 pub fn eprint(text: &str) {
     // A write error on standard error cannot be reported.

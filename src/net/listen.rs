@@ -134,7 +134,12 @@ fn bind_tcp(url: &Url, reuse_port: bool) -> io::Result<std::net::TcpListener> {
         .port()
         .parse()
         .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "invalid port"))?;
-    let mut addresses: Vec<SocketAddr> = match (url.host(), port).to_socket_addrs() {
+    // As in Go, an empty host means all addresses.
+    let host = Some(url.host())
+        .filter(|host| !host.is_empty())
+        .unwrap_or("0.0.0.0");
+
+    let mut addresses: Vec<SocketAddr> = match (host, port).to_socket_addrs() {
         Ok(addresses) => addresses.collect(),
         // Resolve `localhost` here if the system cannot: a container may have no /etc/hosts.
         Err(_) if url.host() == "localhost" => vec![(Ipv4Addr::LOCALHOST, port).into()],

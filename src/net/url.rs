@@ -77,7 +77,10 @@ impl Address {
             _ => {
                 let host = rest.split('/').next().unwrap_or_default();
                 let scheme = scheme.map(|(scheme, _)| scheme);
-                (scheme, Address::Tcp(host.to_string()))
+                // As in Go, an empty host means this machine.
+                let has_only_port = split_host_port(host).is_some_and(|(name, _)| name.is_empty());
+                let local = if has_only_port { "localhost" } else { "" };
+                (scheme, Address::Tcp(format!("{local}{host}")))
             }
         }
     }
@@ -87,6 +90,10 @@ impl Address {
         let authority = self.authority();
         let host = split_host_port(&authority).map_or(&*authority, |(host, _)| host);
         host.to_string()
+    }
+
+    pub fn lacks_port(&self) -> bool {
+        matches!(self, Address::Tcp(host) if split_host_port(host).is_none_or(|(_, port)| port.is_empty()))
     }
 
     /// The HTTP authority for requests. For a Unix socket, it is the file name.

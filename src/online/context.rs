@@ -117,6 +117,16 @@ impl Context {
         let mut config = globals.config(&self.typed)?;
         kv_cmdline::warn_of_ignored_setting(self.voice, &config);
         if self.voice == Voice::Own {
+            if globals.discovery_srv.is_empty() {
+                kv_cmdline::check_endpoints(&config.endpoints)?;
+            }
+            if globals.command_timeout.is_zero() {
+                return Err(
+                    "no request can succeed with a --command-timeout of 0; pass a time such as 30s"
+                        .into(),
+                );
+            }
+
             // An explicit `--command-timeout` also applies to refused connections.
             let waits = self.is_set("command-timeout");
             config.refused_limit = Some(if waits {

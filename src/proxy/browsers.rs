@@ -20,7 +20,7 @@ impl BrowserFilter {
         let is_loopback =
             host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         BrowserFilter {
-            checks_host: is_loopback && !has_tls,
+            checks_host: is_loopback && !listen_address.starts_with(':') && !has_tls,
             advertised_host: host_of(advertised_url),
         }
     }

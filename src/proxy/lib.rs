@@ -69,10 +69,35 @@ fn run(voice: Voice, program: Result<Program, Failure>) -> ExitCode {
     if voice == Voice::Own && Terminal::errors().is_some() {
         telemetry::configure_for_terminal();
     }
-    match program {
+
+    let checked = program.and_then(|program| match voice {
+        Voice::Own => check_addresses(&program).map(|()| program),
+        Voice::Etcd => Ok(program),
+    });
+    match checked {
         Ok(Program::Proxy(start)) => start::proxy(*start),
         Ok(Program::Gateway(gateway)) => start::gateway(gateway),
         Ok(Program::Nothing) => ExitCode::SUCCESS,
         Err(failure) => kv_cmdline::end(voice, Err(failure)),
     }
+}
+
+fn check_addresses(program: &Program) -> Result<(), Failure> {
+    let listen = match program {
+        Program::Proxy(start) => {
+            if start.discovery.discovery_srv.is_empty() {
+                kv_cmdline::check_endpoints(&start.endpoints)?;
+            }
+            &start.listen_addr
+        }
+        Program::Gateway(gateway) => &gateway.listen_addr,
+        Program::Nothing => return Ok(()),
+    };
+
+    if listen.contains('/') || listen.parse::<u16>().is_ok() {
+        return Err(Failure::error(format!(
+            "invalid --listen-addr {listen:?}: expected a host and a port without a scheme, such as 127.0.0.1:23790"
+        )));
+    }
+    Ok(())
 }

@@ -415,7 +415,10 @@ fn acceptor(start: &Start) -> Result<Option<Arc<tls::Acceptor>>, Reason> {
 
     if options.is_empty() {
         let dir = std::path::Path::new(&start.data_dir).join("fixtures/proxy");
-        let host = start.listen_addr.rsplit_once(':');
+        let host = start
+            .listen_addr
+            .rsplit_once(':')
+            .filter(|(host, _)| !host.is_empty());
         let hosts = [host.map_or("localhost", |(host, _)| host).to_string()];
         (options.cert, options.key) =
             tls::make_certificate(&dir, &hosts, start.self_signed_cert_validity)?;

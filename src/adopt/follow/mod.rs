@@ -150,6 +150,7 @@ impl Follow {
         to.tls = needs_tls || !globals.insecure_transport;
 
         for config in [&from, &to] {
+            kv_cmdline::check_endpoints(&config.endpoints)?;
             kv_cmdline::warn_of_ignored_setting(kv_cmdline::Voice::Own, config);
         }
         Ok((from, to))
