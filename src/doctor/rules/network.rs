@@ -47,6 +47,13 @@ pub(crate) fn broken_link(cluster: &Cluster) -> Vec<Finding> {
 pub(crate) fn blocked(cluster: &Cluster) -> Vec<Finding> {
     let report = |node: &MemberProbe| {
         let reason = node.blocked.as_ref()?;
+        let is_leader = node.id().is_some() && node.id() == cluster.leader();
+        let new_leader = if is_leader {
+            "If a member was just removed, restart this leader or move the leadership, and then repeat the removal.\n"
+        } else {
+            ""
+        };
+
         Some(finding(
             Level::Broken,
             format!(
@@ -55,7 +62,7 @@ pub(crate) fn blocked(cluster: &Cluster) -> Vec<Finding> {
             ),
             format!("its /health reports: {}", with_names(cluster, reason)),
             format!(
-                "Repair the link between these members. If only small packets pass, check the MTU.\n{GUIDE}"
+                "Repair the link between these members. If only small packets pass, check the MTU.\n{new_leader}{GUIDE}"
             ),
         ))
     };

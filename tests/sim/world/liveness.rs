@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fastrand::Rng;
-use kv_raft::{Node, Timing};
+use kv_raft::{Blocked, Node, Timing};
 use tokio::sync::watch;
 
 use super::World;
@@ -281,11 +281,13 @@ impl World {
         is_quorum.then_some(hosts)
     }
 
-    /// Returns true if the newest membership on `leader` lacks one of `voters`, and the others are no quorum in it.
+    /// Returns true if `leader` reports that it cannot commit, its newest membership lacks one of `voters`, and the
+    /// others are no quorum in it.
     fn removes_from_quorum(&self, leader: Host, voters: &[Host]) -> bool {
         let ids: BTreeSet<u64> = voters.iter().filter_map(|host| self.id(*host)).collect();
         let node = self.members[&leader].node().expect("a leader runs");
-        ids.iter().any(|id| !node.has_vote(*id)) && !node.is_quorum(&ids)
+        let cannot_commit = matches!(node.blocked(), Some(Blocked::Commit { .. }));
+        cannot_commit && ids.iter().any(|id| !node.has_vote(*id)) && !node.is_quorum(&ids)
     }
 
     /// Returns the member that runs on `host`, if it is a voter with that address, and no member knows it as removed.
