@@ -18,7 +18,7 @@ Flags:
   --prefix=DIR     Where to install [default: /usr/local for root, or ~/.local]
   --sha256=HEX     Checksum of the archive, instead of SHA256SUMS
   --binary=FILE    Install this binary, for example your own build
-  --files=DIR      Take man/ and completions/ from DIR, such as the source code
+  --files=DIR      Take man/, completions/ and docs/ from DIR, such as a clone
   --no-etcd-names  Do not link etcd, etcdctl, etcdutl and benchmark to kv.
                    This is automatic if one of those programs is installed.
 
@@ -26,6 +26,7 @@ DESTDIR in the environment is put in front of the prefix.
 END
 }
 
+guides=share/doc/kv/docs/guides
 etcd_names="etcd etcdctl etcdutl benchmark"
 
 fail() {
@@ -143,6 +144,15 @@ install_all() {
     each_file copy_file kv
     echo "Installed ${version:-kv} as $root/bin/kv"
 
+    # The advice of kv cites these pages.
+    if [ -d "$files/docs/guides" ]; then
+        mkdir -p "$root/$guides"
+        for page in "$files"/docs/guides/*.md; do
+            [ -L "$page" ] || install -m 644 "$page" "$root/$guides"
+        done
+        echo "Installed the guides in $root/$guides"
+    fi
+
     real=$(find_real_etcd)
     if [ "$links" = yes ] && [ -n "$real" ]; then
         echo "Did not link etcd's names to kv, because $real exists"
@@ -172,6 +182,7 @@ uninstall_all() {
         rm "$root/bin/$name"
     done
     each_file remove_file kv
+    rm -f "$root/$guides"/*.md
     rm "$root/bin/kv"
     echo "Removed kv from $root. Data and configuration were kept."
 }

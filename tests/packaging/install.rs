@@ -109,6 +109,7 @@ fn make_install_needs_no_compiler_and_uninstall_removes_every_file() {
         $make install >log; cd out/usr/local; ls bin
         bin/kv completions zsh etcdctl | cmp - share/zsh/site-functions/_etcdctl
         cmp {SOURCE}/man/etcd.1 share/man/man1/etcd.1
+        cmp {SOURCE}/docs/guides/outage.md share/doc/kv/docs/guides/outage.md
         $make uninstall >../../../log; find . ! -type d"
     ));
     assert_eq!(output, "benchmark\netcd\netcdctl\netcdutl\nkv\n");
