@@ -8,7 +8,7 @@ use kv_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kv_api::etcdserverpb::{RangeRequest, RangeResponse};
 use kv_client::history::{Keys, revision_at};
 use kv_cmdline::definition::EXPECTED;
-use kv_cmdline::{Failure, Format, OWN};
+use kv_cmdline::{Column, Failure, Format, OWN, Table};
 use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use kv_text::go;
@@ -61,7 +61,7 @@ pub(crate) struct Get {
     #[arg(long)]
     keys_only: bool,
 
-    /// Count the keys instead of reading them; needs -w fields
+    /// Count the keys instead of reading them; needs -w fields, or as kv also json or table
     #[arg(long)]
     count_only: bool,
 
@@ -122,10 +122,16 @@ impl Get {
 
         let format = context.format()?;
         let table_style = context.table_style()?;
-        if count && format != Format::Fields {
-            return Err(Failure::args(
-                "--count-only is only for `--write-out=fields`",
-            ));
+        if count && let Some(style) = table_style {
+            let mut table = Table::new(&[Column::Number("COUNT")]);
+            table.number(response.count);
+            return style.print(&mut table);
+        }
+
+        let shows_count = format == Format::Fields || context.reporter().is_json();
+        if count && !shows_count {
+            let failure = Failure::args("--count-only is only for `--write-out=fields`");
+            return Err(failure.with_hint("-w table and -w json also show the count."));
         }
         let is_text = format == Format::Simple || table_style.is_some();
         if values && !is_text {
