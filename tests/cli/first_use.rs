@@ -353,7 +353,7 @@ fn status_lists_the_members_without_a_quorum() {
     let line = format!("{}kv status", at(&servers[0]));
     let status = || text(&run(&line, true));
     ask_until(status, |shown| shown.matches("http://").count() == 2);
-    let version = concat!("kv ", env!("CARGO_PKG_VERSION"), " (API 3.7.");
+    let version = concat!("kv ", env!("CARGO_PKG_VERSION"));
     ask_until(status, |shown| shown.matches(version).count() == 2);
     servers[1].kill();
     ask_until(status, |shown| shown.contains("no reply"));

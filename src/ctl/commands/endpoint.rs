@@ -453,7 +453,7 @@ impl Render for Status {
             let errors = errors.filter_map(|error| error.rsplit("alarm:").next());
             let errors = BTreeSet::from_iter(errors.map(str::trim));
             let metrics = self.metrics.get(endpoint);
-            let version = metrics.and_then(|metrics| metrics.versions(&status.version));
+            let version = metrics.and_then(|metrics| metrics.kv_version());
             let version = version.unwrap_or_else(|| status.version.clone());
             vec![
                 self.name(|member| member.id == id),
@@ -463,9 +463,9 @@ impl Render for Status {
                 newest.saturating_sub(status.raft_applied_index).to_string(),
                 version,
                 size(status.db_size),
-                size(status.db_size_in_use),
                 format!("{id:x}"),
                 status.raft_term.to_string(),
+                size(status.db_size_in_use),
             ]
         };
 
@@ -478,16 +478,8 @@ impl Render for Status {
         rows.sort();
         Grid {
             heading: &[
-                "NAME",
-                "ENDPOINT",
-                "ROLE",
-                "ERRORS",
-                "BEHIND",
-                "VERSION",
-                "DB SIZE",
+                "NAME", "ENDPOINT", "ROLE", "ERRORS", "BEHIND", "VERSION", "DB SIZE", "ID", "TERM",
                 "IN USE",
-                "ID",
-                "RAFT TERM",
             ],
             rows,
         }
