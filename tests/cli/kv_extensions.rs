@@ -206,13 +206,13 @@ fn du_counts_the_versions_that_a_compaction_deletes() {
             0,
             "\na/ 200 B 2 200 B 2 4\nb/ 0 B 0 103 B 1 0\n",
         ),
-        ("kv du b/", 0, "about 303 B. Their changes could then not be undone.\nTo delete them:  kv compaction 7\n"),
+        ("kv du b/", 0, "at least 303 B. Their changes could then not be undone.\nTo delete them:  kv compaction 7 --endpoints="),
         (
             "kv du b/ -w json",
             0,
             r#"[{"prefix":"b/1","bytes":0,"keys":0,"writes":0,"old_bytes":103,"old_versions":1}]"#,
         ),
-        ("kv compaction 3 && kv du", 0, "would free about 203 B"),
+        ("kv compaction 3 && kv du", 0, "would free at least 203 B"),
         (
             "kv compaction 7 && kv du",
             0,

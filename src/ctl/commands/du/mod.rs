@@ -263,7 +263,8 @@ impl Report {
                 if old.kept == old.all {
                     return text + "A compaction would free nothing.\n";
                 }
-                format!("about {}", human_size(old.all - old.kept))
+                // Each version also has metadata, whose size a client cannot see.
+                format!("at least {}", human_size(old.all - old.kept))
             }
             Err(reason) => {
                 text += &format!("Old versions are not listed: {reason}\n");
