@@ -43,7 +43,7 @@ use kv_cmdline::{Exit, Failure, Voice, driver, parse};
 use kv_online::side::Stop;
 use kv_online::{Context, Globals};
 use kv_runtime::interrupt;
-use kv_text::go;
+use kv_text::units::parse_duration;
 use rustix::fs::Mode;
 
 use self::bucket::Bucket;
@@ -218,14 +218,6 @@ impl From<Error> for Failure {
             Error::Local(reason) => reason.into(),
             Error::Scratch(ref source) => Reason::os(source).map(|_| error.to_string()).into(),
         }
-    }
-}
-
-/// Parses a duration of Go, or a number of days such as `7d`.
-fn parse_duration(text: &str) -> std::result::Result<Duration, String> {
-    match text.strip_suffix('d').map(str::parse::<u32>) {
-        Some(Ok(days)) => Ok(DAY * days),
-        _ => go::parse_duration(text),
     }
 }
 

@@ -59,11 +59,11 @@ pub(super) struct Run {
     location: Location,
 
     /// How often changes are stored; a disaster loses the writes of this time
-    #[arg(long, value_name = "PERIOD", default_value = "10s", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     interval: Duration,
 
     /// How far back a restore must be possible; older chains are deleted. 0 keeps all
-    #[arg(long, value_name = "PERIOD", default_value = "7d", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = parse_duration)]
     keep: Duration,
 
     /// URLs at which to serve /metrics
@@ -71,11 +71,11 @@ pub(super) struct Run {
     listen_metrics_urls: Option<String>,
 
     /// The age at which a chain is replaced. For tests
-    #[arg(long, hide = true, value_name = "PERIOD", default_value = "1d", value_parser = parse_duration)]
+    #[arg(long, hide = true, value_name = "DURATION", default_value = "1d", value_parser = parse_duration)]
     chain_age: Duration,
 
     /// The shortest time between two snapshots. For tests
-    #[arg(long, hide = true, value_name = "PERIOD", default_value = "5m", value_parser = parse_duration)]
+    #[arg(long, hide = true, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
     base_pause: Duration,
 }
 

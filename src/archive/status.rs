@@ -22,7 +22,7 @@ pub(super) struct Status {
     url: String,
 
     /// The archive is stale if it ends longer ago than this
-    #[arg(long, value_name = "PERIOD", default_value = "5m", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
     max_age: Duration,
 
     /// Succeed only if the archive has no chain, as before the first start of a cluster

@@ -42,6 +42,9 @@ use tokio::runtime::Builder;
 use self::flags::Global;
 use self::report::Outcome;
 
+/// The client sends no larger request.
+const MAX_BYTES: usize = 2 << 20;
+
 /// Measure the performance of a cluster
 #[derive(Parser)]
 #[command(name = "benchmark", long_about = None, disable_help_subcommand = true)]
@@ -170,6 +173,10 @@ fn run(voice: Voice, line: &Line<'_>) -> Result<(), Failure> {
         return Ok(());
     };
 
+    if voice == Voice::Own {
+        check_sizes(line)?;
+    }
+
     let mut global = bench.global;
     global.voice = voice;
     if voice == Voice::Own && global.clients == 0 {
@@ -202,6 +209,25 @@ fn run(voice: Voice, line: &Line<'_>) -> Result<(), Failure> {
         None if interrupt::has_arrived() => Err(Failure::reported(Exit::Signal)),
         failure => failure.map_or(Ok(()), Err),
     }
+}
+
+/// Rejects keys and values that no request can carry. Creating them could exhaust the memory.
+fn check_sizes(line: &Line<'_>) -> Result<(), Failure> {
+    for flag in ["key-size", "val-size"] {
+        let is_valid = |value: &OsString| {
+            value
+                .to_string_lossy()
+                .parse()
+                .is_ok_and(|bytes: usize| bytes <= MAX_BYTES)
+        };
+        if !line.flags.get(flag).into_iter().flatten().all(is_valid) {
+            return Err(format!(
+                "invalid --{flag}: expected a size from 0 to 2MiB, such as 256 or 1KiB"
+            )
+            .into());
+        }
+    }
+    Ok(())
 }
 
 impl Command {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, Command};
 use kv_text::go;
+use kv_text::units::Unit;
 
 use crate::voice::Voice;
 
@@ -34,13 +35,8 @@ impl Kind {
         match flag.get_action() {
             ArgAction::SetTrue | ArgAction::Help => Kind::Bool,
             ArgAction::Append => Kind::List,
-            // A size or a period can have a unit that only its own parser reads.
-            _ if flag
-                .get_value_names()
-                .is_some_and(|names| names == ["SIZE"] || names == ["PERIOD"]) =>
-            {
-                Kind::Text
-            }
+            // Such a flag has its own parser.
+            _ if value_name(flag) == Some("SIZE") => Kind::Text,
             _ if value == TypeId::of::<bool>() => Kind::Bool,
             _ if value == TypeId::of::<i64>() => Kind::Int,
             _ if value == TypeId::of::<u64>() => Kind::Uint,
@@ -69,6 +65,23 @@ impl Kind {
                 .collect(),
         })
     }
+}
+
+fn value_name(flag: &Arg) -> Option<&str> {
+    Some(flag.get_value_names()?.first()?.as_str())
+}
+
+/// Like [`Kind::values`]. As `kv`, a size or a time can have a unit.
+pub fn values(flag: &Arg, value: &OsStr, voice: Voice) -> Result<Vec<OsString>, String> {
+    let kind = Kind::of(flag);
+    let unit = match (voice, kind, value_name(flag)) {
+        (Voice::Own, Kind::Duration, _) => Unit::Duration,
+        (Voice::Own, _, Some("BYTES")) => Unit::Bytes,
+        (Voice::Own, _, Some("SECONDS")) => Unit::Seconds,
+        (Voice::Own, _, Some("MILLISECONDS")) => Unit::Milliseconds,
+        _ => return kind.values(value),
+    };
+    kind.values(unit.to_plain(&value.to_string_lossy())?.as_ref())
 }
 
 /// Returns the flags of the last command in `path`: its own, and the global flags of its parents.

@@ -425,7 +425,8 @@ fn read_short(
 /// Records a flag's value. A repeated flag replaces the earlier value, except that list flags append.
 fn set(line: &mut Line<'_>, name: &str, flag: &Arg, value: OsString) -> Result<(), FlagError> {
     let kind = Kind::of(flag);
-    let values = kind.values(&value).map_err(|why| {
+    let voice = Voice::of_program(line.path[0]);
+    let values = crate::definition::values(flag, &value, voice).map_err(|why| {
         let short = flag.get_short().map(|letter| format!("-{letter}, "));
         let shown = go::quote(value.as_bytes());
         let label = format!("{}--{name}", short.unwrap_or_default());

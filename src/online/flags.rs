@@ -148,13 +148,14 @@ impl Globals {
         voice: Voice,
     ) -> Result<Globals, Failure> {
         let command = Globals::augment_args(Command::new("etcdctl"));
-        let mut known: BTreeMap<String, Kind> = BTreeMap::new();
+        let mut known: BTreeMap<String, Arg> = BTreeMap::new();
         for flag in command.get_arguments() {
             let name = flag.get_long().unwrap_or_default();
-            known.insert(name.to_string(), Kind::of(flag));
+            known.insert(name.to_string(), flag.clone());
         }
         if endpoint_group {
-            known.insert("cluster".to_string(), Kind::Bool);
+            let switch = Arg::new("cluster").action(clap::ArgAction::SetTrue);
+            known.insert("cluster".to_string(), switch);
         }
 
         let mut line = Line::new(vec![&command]);
@@ -270,7 +271,7 @@ fn assignment(flag: &Arg, given: &GivenFlags) -> String {
 
 /// Adds the values of environment variables to the typed flags. If both are set, `kv` uses the flag and `etcdctl` fails.
 fn merge(
-    known: &BTreeMap<String, Kind>,
+    known: &BTreeMap<String, Arg>,
     typed: &GivenFlags,
     env: &BTreeMap<String, String>,
     voice: Voice,
@@ -279,7 +280,7 @@ fn merge(
     merged.retain(|name, _| known.contains_key(name));
 
     let mut variables = Vec::new();
-    for (name, kind) in known {
+    for (name, flag) in known {
         let variable = variable_name(name);
         if let Some(value) = env.get(&variable) {
             if typed.contains_key(name) {
@@ -293,7 +294,7 @@ fn merge(
                 continue;
             }
 
-            match kind.values(value.as_ref()) {
+            match definition::values(flag, value.as_ref(), voice) {
                 Ok(values) => drop(merged.insert(name.clone(), values)),
                 Err(error) => {
                     let fields = [(VARIABLE, format!("{variable}={value}")), ("error", error)];

@@ -106,6 +106,8 @@ fn runtime() -> Result<tokio::runtime::Runtime, Reason> {
 }
 
 fn check(start: &Start) -> Result<(), String> {
+    kv_runtime::process_memory::check_limit(start.memory_limit)?;
+
     let registers = !start.resolver_prefix.is_empty();
     if registers && start.resolver_ttl < 1 {
         return Err(format!("invalid resolver-ttl {}", start.resolver_ttl));

@@ -16,6 +16,17 @@ static HEADROOM: AtomicUsize = AtomicUsize::new(0);
 /// The bytes of the reserve that do not fit into the headroom.
 static RESERVED: AtomicUsize = AtomicUsize::new(0);
 
+/// Fails for a `--memory-limit` that the idle process would already exceed. 0 selects the default.
+pub fn check_limit(bytes: u64) -> Result<(), String> {
+    const MIN_MEBIBYTES: u64 = 32;
+    if (1..MIN_MEBIBYTES << 20).contains(&bytes) {
+        return Err(format!(
+            "--memory-limit is {bytes} bytes, but kv needs at least {MIN_MEBIBYTES} MiB; give a size such as 512MiB"
+        ));
+    }
+    Ok(())
+}
+
 /// Sets the limit in bytes. `None` means three quarters of the available memory.
 pub fn set_limit(bytes: Option<u64>) {
     let available = os::available_memory().unwrap_or(u64::MAX);

@@ -2,6 +2,7 @@
 
 pub mod go;
 pub mod secrets;
+pub mod units;
 
 use std::time::Duration;
 
@@ -94,10 +95,11 @@ pub fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// Reads a number of bytes with an optional unit, such as `512MiB`, `2GB` or, as in Kubernetes, `1Gi`.
+/// Reads a number of bytes with an optional unit, such as `512MiB`, `1.5 GB` or, as in Kubernetes, `1Gi`.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit());
+    let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.');
     let (number, unit) = text.split_at(digits.unwrap_or(text.len()));
+    let unit = unit.trim_start();
     let unit = unit.strip_suffix('B').unwrap_or(unit);
     let (base, prefix) = match unit.strip_suffix('i') {
         Some(prefix) if !prefix.is_empty() => (1024_u64, prefix),
@@ -108,7 +110,13 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     let power = prefixes
         .iter()
         .position(|known| known.eq_ignore_ascii_case(prefix));
-    let size = power.and_then(|power| base.pow(power as u32).checked_mul(number.parse().ok()?));
+    let size = power.and_then(|power| match power {
+        0 => number.parse().ok(),
+        _ => {
+            let bytes = number.parse::<f64>().ok()? * base.pow(power as u32) as f64;
+            (bytes < u64::MAX as f64).then_some(bytes.round() as u64)
+        }
+    });
     size.ok_or_else(|| "expected a size such as 512MiB or 2GiB".to_string())
 }
 
@@ -212,7 +220,7 @@ mod tests {
         for (text, bytes) in sizes {
             assert_eq!(parse_size(text), Ok(bytes), "{text}");
         }
-        for text in ["", "GiB", "-1", "1.5GiB", "1iB", "1X", "99999999999TiB"] {
+        for text in ["", "GiB", "-1", "1.5", "1iB", "1X", "99999999999TiB"] {
             assert!(parse_size(text).is_err(), "{text}");
         }
     }

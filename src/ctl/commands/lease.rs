@@ -17,6 +17,7 @@ use kv_cmdline::Column::{Name, Number, Text};
 use kv_cmdline::{Exit, Failure, Format, Table, Voice};
 use kv_online::Context;
 use kv_output::{CONCURRENT_REQUESTS, JsonStyle, Page, Render, list_or_null};
+use kv_text::units::Unit;
 use kv_text::{format_duration, go};
 use prost::Message;
 use serde_json::{Map, Value, json};
@@ -87,7 +88,11 @@ impl Lease {
 }
 
 async fn grant(ttl: &str, context: &mut Context) -> Result<(), Failure> {
-    let ttl = go::parse_int(ttl, 10)
+    let plain = Unit::Seconds
+        .to_plain(ttl)
+        .ok()
+        .filter(|_| context.voice == Voice::Own);
+    let ttl = go::parse_int(plain.as_deref().unwrap_or(ttl), 10)
         .map_err(|why| Failure::args(format!("bad TTL ({why})")).with_hint(TTL_HINT))?;
     let lease = context.client().await?.lease();
     let response = lease.grant(LeaseGrantRequest { ttl, id: 0 }).await;

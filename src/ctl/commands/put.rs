@@ -11,7 +11,8 @@ use kv_cmdline::definition::EXPECTED;
 use kv_cmdline::{Failure, OWN, progress};
 use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
-use kv_text::{go, human_size, parse_duration};
+use kv_text::units::parse_duration;
+use kv_text::{go, human_size};
 use prost::Message;
 use serde_json::Value;
 
@@ -116,7 +117,11 @@ impl Put {
 
 /// Parses `--ttl`. A duration is rounded up, because leases count whole seconds.
 fn ttl_seconds(text: &str) -> Result<i64, Failure> {
-    let duration = || parse_duration(text).map(|ttl| ttl.as_secs_f64().ceil() as i64);
+    let duration = || {
+        parse_duration(text)
+            .ok()
+            .map(|ttl| ttl.as_secs_f64().ceil() as i64)
+    };
     let seconds = text.parse().ok().or_else(duration);
     seconds.filter(|seconds| *seconds > 0).ok_or_else(|| {
         Failure::args(format!(

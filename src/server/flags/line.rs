@@ -27,7 +27,19 @@ pub enum Refusal {
 
 /// Parses the arguments after the program name.
 pub fn parse(args: &[String]) -> Result<Request, Refusal> {
-    let mut typed = FlagValues::default();
+    parse_into(FlagValues::default(), args)
+}
+
+/// Like [`parse`], but sizes and times can have units.
+pub(super) fn parse_with_units(args: &[String]) -> Result<Request, Refusal> {
+    let defaults = FlagValues {
+        takes_units: true,
+        ..FlagValues::default()
+    };
+    parse_into(defaults, args)
+}
+
+fn parse_into(mut typed: FlagValues, args: &[String]) -> Result<Request, Refusal> {
     let mut rest = args.iter();
     let mut stray = None;
     while let Some(word) = rest.next() {

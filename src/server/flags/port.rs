@@ -5,9 +5,10 @@
 
 use kv_base::reason;
 
-use super::{Refusal, Request, parse};
+use super::line::parse_with_units;
+use super::{Refusal, Request};
 
-/// Like [`parse`], but also accepts `--port`. Explicit flags override the addresses that it sets.
+/// Like [`parse_with_units`], but also accepts `--port`. Explicit flags override the addresses that it sets.
 pub(crate) fn parse_with_port(
     args: &[String],
     environment: &[(String, String)],
@@ -26,7 +27,7 @@ pub(crate) fn parse_with_port(
     }
 
     let Some(port) = port else {
-        return parse(&others);
+        return parse_with_units(&others);
     };
     let Ok(port @ 1..=65534) = port.parse::<u16>() else {
         return Err(Refusal::Syntax(reason!(
@@ -41,7 +42,7 @@ pub(crate) fn parse_with_port(
         ("initial-advertise-peer-urls", port + 1),
     ];
     let addresses = addresses.map(|(flag, port)| format!("--{flag}=http://localhost:{port}"));
-    let mut request = parse(&[&addresses[..], &others].concat())?;
+    let mut request = parse_with_units(&[&addresses[..], &others].concat())?;
     if matches!(&request, Request::Run(typed) if typed.explicit.host) {
         let reason = "-port cannot be combined with -host; for other ports, set the --listen and --advertise URLs";
         return Err(Refusal::Syntax(reason.into()));

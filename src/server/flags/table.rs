@@ -71,6 +71,8 @@ macro_rules! flags {
             pub explicit: Explicit,
             /// A warning for each flag that was given under a name from an earlier etcd release.
             pub(crate) renamed: Vec<String>,
+            /// True under the name `kv`, where sizes and times can have units.
+            pub(crate) takes_units: bool,
         }
 
         /// For each flag, whether the user has set it, even if to its default.
@@ -86,6 +88,7 @@ macro_rules! flags {
                     $($field: FromValue::from_value(parse($kind, $default)),)*
                     explicit: Explicit::default(),
                     renamed: Vec::new(),
+                    takes_units: false,
                 }
             }
         }

@@ -1,6 +1,7 @@
 //! Sets flags by their current or former names.
 
 use kv_base::Reason;
+use kv_text::units::Unit;
 
 use super::former::{FORMER, Former, Now};
 use super::{Flag, FlagValues, Kind, Support, Value, find, parse_value};
@@ -23,6 +24,22 @@ impl FoundFlag {
     /// Returns true if the flag is allowed on the command line.
     pub(super) fn is_typed(self) -> bool {
         !matches!(self, FoundFlag::Flag(flag) if flag.support == Support::InFiles)
+    }
+
+    /// Returns the unit of the flag's value. That of a number is named in its help.
+    pub(crate) fn unit(self) -> Option<Unit> {
+        let FoundFlag::Flag(flag) = self else {
+            return None;
+        };
+        let names =
+            |unit: &str| matches!(flag.kind, Kind::Int | Kind::Uint) && flag.help.contains(unit);
+        match flag.kind {
+            Kind::Duration => Some(Unit::Duration),
+            _ if names(", in bytes") => Some(Unit::Bytes),
+            _ if names(", in seconds") => Some(Unit::Seconds),
+            _ if names(", in milliseconds") => Some(Unit::Milliseconds),
+            _ => None,
+        }
     }
 
     pub(crate) fn kind(self) -> Kind {
@@ -57,7 +74,12 @@ impl FlagValues {
             FoundFlag::Flag(flag) if flag.support == Support::Ignored => "true",
             _ => given,
         };
-        self.put_known(known, parse_value(known.kind(), given)?);
+        let plain = match known.unit().filter(|_| self.takes_units) {
+            Some(unit) => &unit.to_plain(given)?,
+            None => given,
+        };
+
+        self.put_known(known, parse_value(known.kind(), plain)?);
         Ok(())
     }
 

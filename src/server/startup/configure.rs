@@ -6,8 +6,8 @@ use std::path::Path;
 
 use kv_base::{Fault, Reason};
 use kv_cmdline::Voice;
-use kv_runtime::telemetry;
 use kv_runtime::telemetry::raw;
+use kv_runtime::{process_memory, telemetry};
 use tracing::{info, warn};
 
 use crate::config::{Config, LogRefusal, config_file};
@@ -60,7 +60,7 @@ pub(crate) fn configure(
 ) -> Result<Configured, ConfigError> {
     let typed = match config_file(&typed, &environment) {
         Some(path) => {
-            let mut file = from_file(&path)?;
+            let mut file = from_file(&path, typed.takes_units)?;
             // These are commands for one start, so they do not belong in the file. etcd ignores the last one, and an
             // old service may still have it.
             file.init |= typed.init;
@@ -84,6 +84,7 @@ pub(crate) fn configure(
         return Err(early(Reason::os(&error)));
     }
 
+    process_memory::check_limit(typed.memory_limit).map_err(|text| early(text.into()))?;
     let checked = Config::check(&typed);
     if let Ok(config) = &checked {
         let default_warnings = config::default_warnings(&typed, voice);
@@ -124,12 +125,12 @@ fn config_file(typed: &FlagValues, environment: &[(String, String)]) -> Option<S
         .cloned()
 }
 
-fn from_file(path: &str) -> Result<FlagValues, ConfigError> {
+fn from_file(path: &str, takes_units: bool) -> Result<FlagValues, ConfigError> {
     info!(
         path,
         "loaded server configuration, other configuration command line flags and environment variables will be ignored if provided"
     );
-    let mut typed = config_file::load(Path::new(path)).map_err(early)?;
+    let mut typed = config_file::load(Path::new(path), takes_units).map_err(early)?;
     use_default_host(&mut typed);
     Ok(typed)
 }
