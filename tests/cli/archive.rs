@@ -2,6 +2,10 @@
 
 use std::process::Command;
 
+use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::etcdserverpb::{AlarmRequest, AlarmType};
+
+use crate::harness::client::connect;
 use crate::harness::cluster::{put, restore};
 use crate::harness::process::Process;
 use crate::harness::shell::Fixture;
@@ -32,6 +36,66 @@ fn lost_member_is_restored_to_an_archived_revision() {
     restore(&cluster.servers, 0, &file);
     cluster.servers[0].restart();
     cluster.check(&[("kv get --prefix ''", 0, "a\n1\nb\n2\n")]);
+}
+
+#[test]
+fn restored_archive_accepts_writes_although_its_base_had_an_alarm() {
+    let mut cluster = Fixture::new(1);
+    let alarm = AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        member_id: 1,
+        alarm: AlarmType::Nospace.into(),
+    };
+    block_on(async {
+        let client = connect(&cluster.servers[0].client_url()).await;
+        client.maintenance().alarm(alarm).await.expect("an alarm");
+    });
+
+    let archiver = cluster.spawn("archive run store");
+    ask_until(|| archiver.log(), |log| log.contains("has passed"));
+    drop(archiver);
+
+    for format in ["kv", "etcd"] {
+        let file = format!("{}/{format}.db", cluster.dir().display());
+        cluster.check(&[(
+            &format!("kv archive restore store {file} --format={format}"),
+            0,
+            "Restored",
+        )]);
+        cluster.servers[0].kill();
+        restore(&cluster.servers, 0, &file);
+        cluster.servers[0].restart();
+        cluster.check(&[("kv put a 1", 0, "OK")]);
+    }
+}
+
+#[test]
+fn tools_name_a_log_that_advances_their_database() {
+    let mut cluster = Fixture::new(1);
+    cluster.check(&[("kv put a 1", 0, "OK")]);
+    cluster.servers[0].stop();
+    cluster.check(&[("mkdir copy alone && cp -R m0/data/member/snap copy", 0, "")]);
+    cluster.servers[0].restart();
+    cluster.check(&[("kv del a", 0, "1")]);
+    cluster.servers[0].stop();
+
+    let named = "copy/wal is applied, which advances the data from revision 2 to revision 3";
+    cluster.check(&[
+        ("cp -R m0/data/member/wal copy", 0, ""),
+        ("kv restore copy/snap/db --skip-hash-check", 0, named),
+        ("kv utl export --data-dir=copy --to=exported", 0, named),
+        ("kv utl salvage copy a.db", 0, named),
+        (
+            "kv utl salvage copy b.db --wal-dir=alone && kv utl snapshot status b.db -w json",
+            0,
+            "\"revision\":2",
+        ),
+        (
+            "cp -R copy/snap/db alone && kv utl snapshot status alone/db -w json",
+            0,
+            "\"revision\":2",
+        ),
+    ]);
 }
 
 #[test]

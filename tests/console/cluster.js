@@ -128,8 +128,12 @@ export class Cluster {
   }
 
   /** Starts `kv console`. Returns its process, with the `url` that it printed. */
-  async console(...flags) {
-    const child = start([KV, "console", "--port=0", `--endpoints=${this.members.map(({ url }) => url)}`, ...flags]);
+  console(...flags) {
+    return this.consoleAt(this.members.map(({ url }) => url), ...flags);
+  }
+
+  async consoleAt(endpoints, ...flags) {
+    const child = start([KV, "console", "--port=0", `--endpoints=${endpoints}`, ...flags]);
     this.tools.push(child);
     for await (const line of createInterface(child.stdout)) return Object.assign(child, { url: line.match(/http\S+/)[0] });
     throw new Error(`kv console printed no URL:\n${child.log}`);

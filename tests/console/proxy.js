@@ -1,8 +1,8 @@
-// A web page cannot use `kv proxy`, whose certificate may open a cluster that is closed to the browser.
+// A web page cannot use `kv proxy`, whose certificate may open a cluster that is closed to the browser. The console can.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { runAt } from "./browser.js";
+import { runAt, visit } from "./browser.js";
 
 /** Runs in a page. Writes and reads in the ways that need no preflight request, and returns the statuses that it can see. */
 async function attack({ base, key }) {
@@ -13,6 +13,25 @@ async function attack({ base, key }) {
 }
 
 export function proxyTests(target) {
+  test(`${target.name}: through a proxy, the console shows keys, and claims nothing about members`, async () => {
+    const { cluster } = await target.start();
+    const endpoint = `127.0.0.1:${await cluster.proxy()}`;
+    await cluster.put("/代理/服务", "1");
+
+    await visit(await cluster.consoleAt(endpoint), async (tab) => {
+      await tab.open("members");
+      await tab.sees(`The members cannot be seen through the proxy at ${endpoint}`);
+      await tab.screenshot("proxy");
+      assert.doesNotMatch(await tab.page.locator("body").textContent(), /quorum|No leader|Healthy/);
+
+      await tab.open("keys", { prefix: "/代理/" });
+      await tab.sees("服务");
+      await tab.open("users");
+      await tab.sees(`kv auth enable --endpoints=${endpoint}`);
+    });
+    await cluster.call("kv/deleterange", { key: Buffer.from("/代理/服务").toString("base64") });
+  });
+
   test(`${target.name}: neither another origin nor a rebound host name gets through the proxy`, async () => {
     const { cluster } = await target.start();
     const port = await cluster.proxy();

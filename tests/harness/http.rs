@@ -8,8 +8,11 @@ use crate::harness::Server;
 
 /// Sends one HTTP request on a new connection and returns the response.
 pub fn http(server: &Server, request: &str) -> String {
-    let address = server.client_url().replace("http://", "");
-    let mut stream = TcpStream::connect(address).expect("a connection");
+    send(server.client_port(), request)
+}
+
+fn send(port: u16, request: &str) -> String {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("a connection");
     stream
         .set_read_timeout(Some(Duration::from_secs(10)))
         .expect("a timeout");
@@ -20,8 +23,12 @@ pub fn http(server: &Server, request: &str) -> String {
 }
 
 pub fn get(server: &Server, path: &str) -> String {
-    http(
-        server,
+    get_at(server.client_port(), path)
+}
+
+pub fn get_at(port: u16, path: &str) -> String {
+    send(
+        port,
         &format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"),
     )
 }

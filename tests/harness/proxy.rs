@@ -51,6 +51,10 @@ impl Proxy {
         Proxy::start(dir, &[&[&*endpoints], words].concat(), NOTIFIED)
     }
 
+    pub fn log(&self) -> String {
+        self.process.log()
+    }
+
     pub fn pid(&self) -> u32 {
         self.process.pid()
     }

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use crate::harness::process::Process;
 use crate::harness::{Server, TempDir, binary};
 
 /// Runs a shell line with `kv` on the PATH. With `terminal`, it runs on a pseudo-terminal of 100 columns.
@@ -142,6 +143,19 @@ impl Fixture {
             format!("PATH={dir}:$PATH ETCDCTL_ENDPOINTS={endpoints} ETCDCTL_COMMAND_TIMEOUT=60s");
         let output = run(&format!("export {settings}; cd {dir}; {line}"), false);
         (output.status.code().unwrap_or(-1), text(&output))
+    }
+
+    /// Starts `kv` with these words in the background. Its temporary files go to the directory.
+    pub fn spawn(&self, words: &str) -> Process {
+        let mut command = Command::new(binary());
+        command.args(words.split(' ')).current_dir(self.dir());
+        command
+            .env("ETCDCTL_ENDPOINTS", self.servers[0].client_url())
+            .env("TMPDIR", self.dir());
+        Process::spawn(
+            &mut command,
+            self.dir().join(format!("{:x}.log", fastrand::u64(..))),
+        )
     }
 
     /// Runs the lines in order. Each must exit with its code, and print its text.
