@@ -428,6 +428,13 @@ impl Node {
     }
 }
 
+#[cfg(any(test, feature = "testing"))]
+impl Node {
+    pub(crate) fn installer(&self) -> &Arc<Installer> {
+        &self.0.installer
+    }
+}
+
 #[cfg(test)]
 impl Node {
     pub(crate) fn recent_changes(&self) -> &RecentChanges {
@@ -438,10 +445,6 @@ impl Node {
     pub(crate) fn log_bounds(&self) -> (Option<u64>, Option<u64>) {
         let (last, purged) = self.0.log.bounds();
         (last.map(|id| id.index()), purged.map(|id| id.index()))
-    }
-
-    pub(crate) fn installer(&self) -> &Arc<Installer> {
-        &self.0.installer
     }
 
     /// Queues a proposal without any checks.

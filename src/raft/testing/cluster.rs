@@ -25,6 +25,7 @@ use kv_runtime::clock::{Clock, RealClock};
 use kv_runtime::testing::wait::{holds_within, until};
 use kv_runtime::threads::{self, Threads};
 use kv_state::auth::Caller;
+use kv_state::machine::snapshot::Export;
 use kv_state::machine::{Command, Reply};
 use kv_storage::disk::{Disk, RealDisk};
 use openraft::base::BoxFuture;
@@ -373,6 +374,27 @@ pub fn founder(scratch: &Scratch, number: usize, members: usize) -> Options {
         ..InitialFlags::default()
     };
     options
+}
+
+pub fn export(node: &Node) -> Vec<u8> {
+    let tables = &**node.tables();
+    let mut export = Export::begin(&node.machine());
+    let mut bytes = Vec::new();
+    while let Some(piece) = export.next(tables).expect("more bytes") {
+        bytes.extend_from_slice(&piece);
+    }
+    bytes
+}
+
+/// Replaces the state of `receiver` with that of `sender`. The receiver's log does not follow, so it can only serve reads.
+pub fn install_snapshot(sender: &Node, receiver: &Node) {
+    let installer = receiver.installer();
+    let mut receiving = installer.receive("2").expect("space for both engines");
+    receiving
+        .push(0, &export(sender))
+        .expect("a valid snapshot");
+    let (meta, received) = receiving.finish().expect("a complete snapshot");
+    installer.install(&meta, received).expect("exchanged");
 }
 
 /// Sets a long election timeout, so that a short pause of the process does not change the leader.

@@ -5,20 +5,10 @@ use std::collections::BTreeSet;
 use kv_api::kvpb::{Attributes, ClusterMemberAttrSetRequest};
 use kv_base::Uptime;
 use kv_state::machine::snapshot;
-use kv_state::machine::snapshot::{Export, ReadError, Status};
+use kv_state::machine::snapshot::{ReadError, Status};
 
 use super::*;
 use crate::start::restore::Planned;
-
-pub(super) fn export(node: &Node) -> Vec<u8> {
-    let tables = &**node.tables();
-    let mut export = Export::begin(&node.machine());
-    let mut bytes = Vec::new();
-    while let Some(piece) = export.next(tables).expect("more bytes") {
-        bytes.extend_from_slice(&piece);
-    }
-    bytes
-}
 
 /// Restores member `number` of three from a snapshot. Returns the options to start it with.
 fn restore(scratch: &Scratch, number: usize, snapshot: &[u8]) -> Options {

@@ -10,7 +10,6 @@ use openraft::storage::RaftStateMachine;
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use tonic::{Code, Status};
 
-use super::restore::export;
 use super::space::{LOW, large_disk, leave_free};
 use super::*;
 use crate::apply;
@@ -105,11 +104,7 @@ async fn reads_in_progress_fail_when_a_snapshot_is_installed() {
     hash.read(tables).expect("readable");
     assert_eq!(hash.feed(&old.machine().store), Ok(None));
 
-    let installer = old.installer();
-    let mut receiver = installer.receive("2").expect("space for both engines");
-    receiver.push(0, &export(&new)).expect("a valid snapshot");
-    let (meta, received) = receiver.finish().expect("a complete snapshot");
-    installer.install(&meta, received).expect("exchanged");
+    install_snapshot(&new, &old);
 
     let ended = Status::from(
         backup

@@ -36,7 +36,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use self::core::{Core, MAX_CHECKED_KEYS, MAX_SYNCED_PREVIOUS, before};
+use self::core::{Core, MAX_SYNCED_PREVIOUS, before};
 use self::previous::Previous;
 pub(crate) use self::watcher::range;
 
@@ -412,7 +412,14 @@ impl HubTask {
         match allowed {
             Ok(()) => {
                 let who = (who != Who::Anonymous).then(|| Arc::new(who));
-                self.core.create(stream, &request, who, now, charge);
+                self.core.create(
+                    stream,
+                    &request,
+                    who,
+                    now,
+                    charge,
+                    &first_change(&self.node),
+                );
             }
             Err(error) => self.core.refuse(stream, &reason(error), now),
         }
@@ -558,18 +565,17 @@ impl HubTask {
                     }
                 };
 
-                let tip = self.core.tip();
-                let is_unchanged = |range: &KeyRange| {
-                    let machine = self.node.machine();
-                    machine.store.is_unchanged(range, to, tip, MAX_CHECKED_KEYS)
-                };
                 let encode = &mut |event: &Event| previous.encode(event);
-                self.core.catch_up(&events, to, encode, is_unchanged).await;
+                self.core
+                    .catch_up(&events, to, encode, &first_change(&self.node))
+                    .await;
             }
             // Queue the watchers again, without sending anything.
             None => {
                 let encode = &mut Event::encoded;
-                self.core.catch_up(&events, from, encode, |_| false).await;
+                self.core
+                    .catch_up(&events, from, encode, &|_, from, _, _| from)
+                    .await;
             }
         }
 
@@ -600,5 +606,16 @@ impl HubTask {
     }
 }
 
+/// Searches the index of `node`. Each search locks the store on its own, so that apply can run between two.
+fn first_change(node: &Node) -> impl Fn(&KeyRange, i64, i64, &mut usize) -> i64 {
+    |range, from, to, keys_left| {
+        node.machine()
+            .store
+            .first_change(range, from, to, keys_left)
+    }
+}
+
+#[cfg(test)]
+mod resume_tests;
 #[cfg(test)]
 mod tests;

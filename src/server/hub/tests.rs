@@ -102,11 +102,13 @@ fn frames(stream: &Responses) -> Vec<Frame> {
 }
 
 fn responses(stream: &Responses) -> impl Iterator<Item = WatchResponse> {
-    frames(stream).into_iter().map(|frame| {
-        let mut message = Joined::default();
-        frame.encode(&mut message);
-        WatchResponse::decode(message.finish()).expect("a response")
-    })
+    frames(stream).into_iter().map(decode)
+}
+
+pub(super) fn decode(frame: Frame) -> WatchResponse {
+    let mut message = Joined::default();
+    frame.encode(&mut message);
+    WatchResponse::decode(message.finish()).expect("a response")
 }
 
 /// The number of deletions that were received. Each must have its previous value, which equals its key.
@@ -572,6 +574,44 @@ async fn large_previous_values_are_loaded_as_history() {
         while task.read_back().await.expect("the store is readable") {}
         let events = responses(&stream).flat_map(|response| response.events);
         assert_eq!(events.filter(|event| event.prev_kv.is_some()).count(), KEYS);
+    })
+    .await;
+}
+
+/// The range has more keys than a search may check. Its last change is followed by many slices of other keys.
+#[tokio::test]
+async fn quiet_watch_reads_only_the_history_with_its_events() {
+    with_member("watch-quiet", async |node, _| {
+        put_names(node, core::MAX_CHECKED_KEYS + 1).await;
+        let last_change = node.machine().store.revision();
+        for _ in 0..20 {
+            single_member::put(node, b"busy", SMALL_SLICE_BYTES).await;
+        }
+        let compaction = Command::Compaction(CompactionRequest::at(last_change + 1));
+
+        let slices_from = async |start| {
+            let (hub, mut task) = Hub::new(node, 1 << 20, false);
+            task.slice_bytes = SMALL_SLICE_BYTES;
+            let (watch, _stream) = hub.open(None, Arc::default()).await.expect("a hub");
+            watch
+                .create(in_full(start), Ok(Who::Anonymous), last_change + 20)
+                .await
+                .expect("a hub");
+            task.step().await.expect("the store is readable");
+
+            let mut slices = 0;
+            while task.read_back().await.expect("the store is readable") {
+                slices += 1;
+            }
+            assert_eq!(task.core.unsynced(), 0);
+            slices
+        };
+        assert_eq!(slices_from(last_change + 1).await, 0);
+        assert_eq!(slices_from(last_change).await, 1);
+        node.propose(compaction, Caller::default())
+            .await
+            .expect("compacted");
+        assert_eq!(slices_from(last_change + 1).await, 1);
     })
     .await;
 }

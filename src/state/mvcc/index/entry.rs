@@ -163,6 +163,18 @@ impl Entry {
         index < self.len() && self.get(index).modified() == at
     }
 
+    pub(super) fn last_change(&self) -> i64 {
+        self.newest.main()
+    }
+
+    /// Returns the first revision from `from` on that wrote or deleted the key.
+    pub(super) fn first_change(&self, from: i64) -> Option<i64> {
+        (self.last_change() >= from).then(|| {
+            let index = super::bytes::bisect(0..self.len(), |i| self.get(i).main() < from);
+            self.get(index).main()
+        })
+    }
+
     /// The versions of revisions up to `revision`, oldest first.
     pub(super) fn versions(&self, revision: i64) -> Versions<'_> {
         let end = super::bytes::bisect(0..self.len(), |i| self.get(i).main() <= revision);

@@ -5,6 +5,9 @@
 //! has a *log*: its number of live keys at each revision. So counting a range follows two paths from the root, at any
 //! uncompacted revision. Reading a page visits only its own keys, and compaction finds its garbage without a queue.
 //!
+//! An inner node also holds the last revision that changed a key of each child. So the search for the next event of a
+//! watch visits only the leaves that have changed.
+//!
 //! A deleted key stays as a tombstone until it is compacted. The index does not store values. It only keeps an opaque
 //! [`Handle`] for the value cache.
 //!
@@ -30,7 +33,7 @@ use kv_api::KeyRange;
 
 pub(crate) use self::build::Builder;
 pub(crate) use self::entry::Versions;
-use self::node::{Allowance, Node, Span, Write};
+use self::node::{Allowance, Node, Search, Span, Write};
 pub use self::stamp::REVISION_LIMIT;
 use crate::mvcc::{Revision, deletion_bytes};
 
@@ -203,6 +206,27 @@ impl<const N: usize> Index<N> {
         } else {
             self.root.count(span(range), revision, false)
         }
+    }
+
+    /// See [`Store::first_change`](crate::mvcc::Store::first_change). `from` must be after the last compaction.
+    pub(crate) fn first_change(
+        &self,
+        range: &KeyRange,
+        from: i64,
+        to: i64,
+        keys_left: &mut usize,
+    ) -> i64 {
+        let mut search = Search {
+            from,
+            first: to + 1,
+            keys_left: *keys_left,
+        };
+        if !range.is_empty() {
+            self.root.find_change(span(range), &mut search);
+        }
+
+        *keys_left = search.keys_left;
+        search.first
     }
 
     /// Visits the keys of `range` that were live at `revision`, in ascending order.

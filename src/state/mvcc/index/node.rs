@@ -3,11 +3,12 @@
 //! For child `i` of an inner node,
 //! - `live[i]` is the number of live keys below it;
 //! - `newest[i]` is at least the revision of every key creation or deletion below it;
+//! - `changed[i]` is at least the revision of every change below it;
 //! - `garbage[i]` is at most the lowest revision at which a compaction frees anything below it;
 //!
 //! and the node's log gives, for every revision it covers, how many keys below the node were live.
-//! The bounds may be loose, but never wrong. An overwrite neither creates nor deletes a key, so it only lowers
-//! `garbage`. The root has no log, because a log is only read on behalf of the parent.
+//! The bounds may be loose, but never wrong. An overwrite neither creates nor deletes a key, so it only raises
+//! `changed` and lowers `garbage`. The root has no log, because a log is only read on behalf of the parent.
 
 use std::ops::ControlFlow;
 
@@ -33,6 +34,7 @@ pub(super) struct Inner<const N: usize> {
     separators: Separators<N>,
     live: [u32; N],
     newest: [i64; N],
+    changed: [i64; N],
     garbage: [i64; N],
     children: Vec<Node<N>>,
     log: Option<Log>,
@@ -84,6 +86,15 @@ impl<'a> Span<'a> {
     fn is_whole(&self) -> bool {
         self.from.is_none() && self.to.is_none()
     }
+}
+
+/// A search for the first change in a range of keys, at revision `from` or later.
+pub(super) struct Search {
+    pub(super) from: i64,
+    /// The earliest change so far. The search gives up by setting this to `from`.
+    pub(super) first: i64,
+    /// How many more keys may be checked.
+    pub(super) keys_left: usize,
 }
 
 /// How many more nodes and versions the current step of a compaction may process.
@@ -182,6 +193,7 @@ impl<const N: usize> Node<N> {
 
                     inner.live[index] -= deleted;
                     inner.newest[index] = now;
+                    inner.changed[index] = now;
                     inner.garbage[index] = inner.garbage[index].min(now);
                     if let Some(log) = &mut inner.log {
                         log.push(now, log.last() - deleted);
@@ -213,6 +225,41 @@ impl<const N: usize> Node<N> {
             Node::Inner(inner) => inner.newest[..inner.children.len()].iter().copied().max(),
         }
         .unwrap_or(0)
+    }
+
+    fn changed(&self) -> i64 {
+        match self {
+            Node::Leaf(leaf) => leaf.entries().iter().map(Entry::last_change).max(),
+            Node::Inner(inner) => inner.changed[..inner.children.len()].iter().copied().max(),
+        }
+        .unwrap_or(0)
+    }
+
+    /// Lowers the result of `search` to the first change in `span`. Visits only the children that have changed since.
+    pub(super) fn find_change(&self, span: Span<'_>, search: &mut Search) {
+        touch();
+        match self {
+            Node::Leaf(leaf) => {
+                let (low, high) = leaf_range(leaf, span);
+                let Some(keys_left) = search.keys_left.checked_sub(high - low) else {
+                    search.first = search.from;
+                    return;
+                };
+
+                let entries = leaf.entries()[low..high].iter();
+                let changes = entries.filter_map(|entry| entry.first_change(search.from));
+                search.first = changes.fold(search.first, i64::min);
+                search.keys_left = keys_left;
+            }
+            Node::Inner(inner) => {
+                let (first, last) = inner.children(span);
+                for index in first..=last {
+                    if inner.changed[index] >= search.from && search.first > search.from {
+                        inner.children[index].find_change(span.of(index, first, last), search);
+                    }
+                }
+            }
+        }
     }
 
     /// Returns a lower bound for the revisions at which a compaction frees anything in this subtree.
@@ -437,6 +484,7 @@ impl<const N: usize> Inner<N> {
             separators: Separators::new(),
             live: [0; N],
             newest: [0; N],
+            changed: [0; N],
             garbage: [0; N],
             children: vec![only],
             log: None,
@@ -508,6 +556,7 @@ impl<const N: usize> Inner<N> {
         // A replayed change from before the last compaction is counted at the compaction revision, because earlier
         // revisions are never read. All such changes then share one entry in the log of key counts.
         let now = outcome.made.modified.main.max(write.compacted);
+        self.changed[index] = self.changed[index].max(now);
         self.garbage[index] = self.garbage[index].min(outcome.garbage);
         if outcome.delta != 0 {
             self.live[index] = self.live[index].wrapping_add_signed(outcome.delta);
@@ -535,6 +584,7 @@ impl<const N: usize> Inner<N> {
         let child = &self.children[index];
         self.live[index] = child.live();
         self.newest[index] = child.newest();
+        self.changed[index] = child.changed();
         self.garbage[index] = child.garbage();
     }
 
@@ -602,6 +652,7 @@ impl<const N: usize> Inner<N> {
 
         self.live.copy_within(index..len, index + 1);
         self.newest.copy_within(index..len, index + 1);
+        self.changed.copy_within(index..len, index + 1);
         self.garbage.copy_within(index..len, index + 1);
         self.summarise(index);
     }
@@ -614,6 +665,7 @@ impl<const N: usize> Inner<N> {
 
         self.live.copy_within(index + 1..len, index);
         self.newest.copy_within(index + 1..len, index);
+        self.changed.copy_within(index + 1..len, index);
         self.garbage.copy_within(index + 1..len, index);
         self.children.remove(index)
     }
@@ -625,6 +677,7 @@ impl<const N: usize> Inner<N> {
             separators,
             live: [0; N],
             newest: [0; N],
+            changed: [0; N],
             garbage: [0; N],
             children: self.children.split_off(cut),
             log: None,
@@ -632,6 +685,7 @@ impl<const N: usize> Inner<N> {
 
         right.live[..len - cut].copy_from_slice(&self.live[cut..len]);
         right.newest[..len - cut].copy_from_slice(&self.newest[cut..len]);
+        right.changed[..len - cut].copy_from_slice(&self.changed[cut..len]);
         right.garbage[..len - cut].copy_from_slice(&self.garbage[cut..len]);
         self.children.shrink_to_fit();
         (separator, right)
@@ -643,6 +697,7 @@ impl<const N: usize> Inner<N> {
         self.separators.append(separator, &right.separators);
         self.live[len..len + more].copy_from_slice(&right.live[..more]);
         self.newest[len..len + more].copy_from_slice(&right.newest[..more]);
+        self.changed[len..len + more].copy_from_slice(&right.changed[..more]);
         self.garbage[len..len + more].copy_from_slice(&right.garbage[..more]);
         self.children.append(&mut right.children);
 
@@ -772,6 +827,7 @@ impl<const N: usize> Inner<N> {
                 "wrong number of live keys for a child"
             );
             assert!(self.newest[index] >= kid.newest(), "`newest` is too low");
+            assert!(self.changed[index] >= kid.changed(), "`changed` is too low");
             assert!(
                 self.garbage[index] <= kid.garbage(),
                 "`garbage` is too high"

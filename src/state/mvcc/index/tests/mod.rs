@@ -222,6 +222,14 @@ impl<const N: usize> Pair<N> {
             let of_model = page(limit, |visit| self.model.walk(&range, revision, visit));
             assert_eq!(of_tree, of_model, "{range:?} at {revision}");
         }
+
+        let from = revision + 1;
+        let to = self.now.max(from);
+        let first = self.model.first_change(&range, from).unwrap_or(to + 1);
+        let search = |mut keys| self.tree.first_change(&range, from, to, &mut keys);
+        assert_eq!(search(usize::MAX), first, "{range:?} from {from}");
+        assert!([from, first].contains(&search(N)), "{range:?} from {from}");
+
         for _ in 0..5 {
             let key = self.pick();
             assert_eq!(

@@ -198,6 +198,15 @@ impl Index {
         cleaned < limit
     }
 
+    pub(crate) fn first_change(&self, range: &KeyRange, from: i64) -> Option<i64> {
+        let chains = self.keys.iter().filter(|(key, _)| range.contains(key));
+        let versions = chains.flat_map(|(_, chain)| &chain.versions);
+        versions
+            .map(|version| version.modified.main)
+            .filter(|main| *main >= from)
+            .min()
+    }
+
     /// Every version in revision order, as a restart would replay them.
     pub(crate) fn stored(&self) -> Vec<(Vec<u8>, Version)> {
         let each = self.keys.iter();
