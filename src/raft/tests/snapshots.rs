@@ -1,6 +1,7 @@
 //! Sending and installing snapshots, which replace a member's whole state, also during reads.
 
 use bytes::BytesMut;
+use kv_base::disk_space::LOW_BYTES;
 use kv_state::machine::snapshot;
 use kv_state::machine::snapshot::Export;
 use kv_state::mvcc::{HashScan, Progress};
@@ -186,8 +187,10 @@ async fn snapshot_is_aborted_on_a_full_disk_and_accepted_with_space() {
     drop(receiver);
 
     assert!(receive().is_err(), "it is still full");
-    disk.set_others(0);
-    assert!(receive().is_ok());
+
+    // The disk is nearly low, but has space for the snapshot.
+    leave_free(&disk, LOW_BYTES + (16 << 20));
+    install_snapshot(&node, &node);
     node.shutdown().await;
 }
 
