@@ -397,3 +397,31 @@ fn deleted_keys_of_all_branches_are_counted_once() {
     assert!(has_deletion(&nested(vec![delete("k", "")], 2), |_| true));
     assert!(!has_deletion(&nested(vec![put("k")], 2), |_| true));
 }
+
+/// A lock puts its key, and then reads the keys of its prefix. Each earlier holder has left a tombstone.
+#[test]
+fn range_after_the_last_change_skips_leading_deleted_keys() {
+    let mut bench = Bench::new(5000);
+    let delete = DeleteRangeRequest {
+        key: vec![0],
+        range_end: vec![0],
+        ..Default::default()
+    };
+    apply(
+        &mut bench,
+        &txn(vec![operation(Request::RequestDeleteRange(delete))]),
+    );
+
+    let all = RangeRequest {
+        key: vec![0],
+        range_end: vec![0],
+        ..Default::default()
+    };
+    apply(
+        &mut bench,
+        &txn(vec![put("x"), operation(Request::RequestRange(all))]),
+    );
+    let mut range = bench.store.take_ranges().pop().expect("a range");
+    assert_eq!(range.step(&bench.store), Ok(false), "one step is enough");
+    assert_eq!(range.keys(), 1);
+}
