@@ -77,9 +77,10 @@ impl Address {
             _ => {
                 let host = rest.split('/').next().unwrap_or_default();
                 let scheme = scheme.map(|(scheme, _)| scheme);
-                // As in Go, an empty host means this machine.
+                // As in Go, an empty host means this machine. It must not be `localhost`: any user can listen on that name's
+                // IPv6 address, and would get the password.
                 let has_only_port = split_host_port(host).is_some_and(|(name, _)| name.is_empty());
-                let local = if has_only_port { "localhost" } else { "" };
+                let local = if has_only_port { "127.0.0.1" } else { "" };
                 (scheme, Address::Tcp(format!("{local}{host}")))
             }
         }
