@@ -133,6 +133,14 @@ impl Failure {
         self
     }
 
+    /// Makes the suggested commands address `endpoint`, for a command that uses two clusters.
+    pub fn at_endpoint(self, endpoint: &str) -> Failure {
+        self.with_connection_flags(format!(
+            " --endpoints={}",
+            kv_text::quote_for_shell(endpoint)
+        ))
+    }
+
     pub fn with_connection_flags(self, connection_flags: String) -> Failure {
         Failure {
             connection_flags,

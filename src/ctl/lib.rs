@@ -192,13 +192,19 @@ fn run_command(voice: Voice, line: &parse::Line<'_>) -> Result<(), Failure> {
     driver::block_on(async {
         let outcome = command.run_async(&mut context).await;
         match (outcome, context.known_settings()) {
-            (Err(failure), Some(settings)) if voice == Voice::Own => {
-                Err(kv_doctor::explain(failure, settings.config.clone()).await)
+            // An error that has its own flags comes from another cluster.
+            (Err(failure), settings)
+                if voice == Voice::Own && failure.connection_flags.is_empty() =>
+            {
+                let failure = failure.with_connection_flags(context.connection_flags());
+                Err(match settings {
+                    Some(settings) => kv_doctor::explain(failure, settings.config.clone()).await,
+                    None => failure,
+                })
             }
             (outcome, _) => outcome,
         }
     })
-    .map_err(|failure| failure.with_connection_flags(context.connection_flags()))
 }
 
 #[cfg(test)]

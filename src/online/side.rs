@@ -305,8 +305,7 @@ fn probe(revision: i64) -> RangeRequest {
 
 /// Names the endpoint in the error and in the commands that it suggests, because a migration has two clusters.
 fn at_endpoint(endpoint: &str, failure: Failure) -> Failure {
-    let flags = format!(" --endpoints={}", kv_text::quote_for_shell(endpoint));
-    failure.context(endpoint).with_connection_flags(flags)
+    failure.context(endpoint).at_endpoint(endpoint)
 }
 
 fn stop(endpoint: &str, error: &kv_client::Error) -> Stop {

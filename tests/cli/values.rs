@@ -21,6 +21,19 @@ fn suggestions_address_the_named_cluster_without_a_password() {
 }
 
 #[test]
+fn error_of_a_mirrors_destination_suggests_nothing_for_its_source() {
+    let source = Fixture::new(1);
+    let full = Fixture::with_flags(1, &["--quota-backend-bytes=1"]);
+    let url = full.servers[0].client_url();
+    let line = format!("kv put a 1 && kv make-mirror {url}");
+    source.check(&[(
+        &line,
+        1,
+        &format!("kv ctl compaction REVISION --endpoints={url}\n"),
+    )]);
+}
+
+#[test]
 fn chinese_keys_are_readable_beside_a_binary_one() {
     Fixture::new(1).check(&[
         (
@@ -62,6 +75,8 @@ fn terminal_shows_keys_and_the_format_of_a_snapshot() {
 #[test]
 fn empty_host_means_this_machine() {
     let cluster = Fixture::new(1);
+    // Where there is IPv6, another user could listen here. This listener never answers.
+    let _other = std::net::TcpListener::bind(("::1", cluster.servers[0].client_port()));
     let port = free_port();
     let proxy = cluster.spawn(&format!(
         "proxy --endpoints=:{} --listen-addr=:{port} --metrics-addr=http://:{}",

@@ -90,10 +90,13 @@ impl MakeMirror {
         let destination = self.destination(context)?;
         let source = context.client_without_timeout().await?;
         let target = Client::connect(destination).await;
-        let target = target.map_err(|error| Failure::new(Exit::BadConnection, error))?;
+        let target = target.map_err(|error| {
+            Failure::new(Exit::BadConnection, error).at_endpoint(&self.destination)
+        })?;
         let mirror = Mirror {
             source,
             target: target.with_timeout(None).kv(),
+            destination: self.destination.clone(),
             prefix: self.prefix.clone().into_bytes(),
             new_prefix: self.new_prefix(),
             max_ops: self.max_txn_ops.max(1) as usize,
@@ -102,7 +105,7 @@ impl MakeMirror {
         };
 
         tokio::select! {
-            outcome = mirror.run(self.rev) => Ok(outcome?),
+            outcome = mirror.run(self.rev) => outcome,
             outcome = report(&mirror.copied) => outcome,
         }
     }
@@ -151,6 +154,7 @@ async fn report(copied: &AtomicU64) -> Result<(), Failure> {
 struct Mirror {
     source: Client,
     target: Kv,
+    destination: String,
     prefix: Vec<u8>,
     new_prefix: Vec<u8>,
     max_ops: usize,
@@ -160,7 +164,7 @@ struct Mirror {
 
 impl Mirror {
     /// Copies the existing keys, then every change. Returns only on an error.
-    async fn run(&self, revision: i64) -> kv_client::Result<()> {
+    async fn run(&self, revision: i64) -> Result<(), Failure> {
         let revision = match revision {
             ..=1 => self.copy().await?,
             later => later - 1,
@@ -176,7 +180,7 @@ impl Mirror {
     }
 
     /// Copies all keys at one revision, and returns that revision.
-    async fn copy(&self) -> kv_client::Result<i64> {
+    async fn copy(&self) -> Result<i64, Failure> {
         let mut request = RangeRequest {
             limit: PAGE,
             ..Keys::prefix(&self.prefix).at(0)
@@ -190,7 +194,10 @@ impl Mirror {
 
             for kv in &page.kvs {
                 let request = PutRequest::new(self.renamed(&kv.key), kv.value.to_vec());
-                self.target.put(request).await?;
+                self.target
+                    .put(request)
+                    .await
+                    .map_err(|error| self.at_destination(error))?;
                 self.copied.fetch_add(1, Ordering::Relaxed);
                 bar.inc(1);
             }
@@ -203,13 +210,13 @@ impl Mirror {
 
     /// Replays changes from `start_revision` on. Each revision becomes one transaction, or several if it has more than
     /// `max_ops` events.
-    async fn follow(&self, start_revision: i64) -> kv_client::Result<()> {
+    async fn follow(&self, start_revision: i64) -> Result<(), Failure> {
         let request = Keys::prefix(&self.prefix).watch_from(start_revision);
         let mut watcher = self.source.watch().start(request)?;
         while let Some(response) = watcher.next().await {
             let response = response?;
             if response.compact_revision != 0 {
-                return Err(ApiError::Compacted.into());
+                return Err(kv_client::Error::from(ApiError::Compacted).into());
             }
 
             let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
@@ -224,12 +231,19 @@ impl Mirror {
                 break;
             }
         }
-        Err(kv_client::Error::Canceled)
+        Err(kv_client::Error::Canceled.into())
     }
 
-    async fn replay(&self, events: &[Event]) -> kv_client::Result<()> {
+    fn at_destination(&self, error: kv_client::Error) -> Failure {
+        Failure::from(error).at_endpoint(&self.destination)
+    }
+
+    async fn replay(&self, events: &[Event]) -> Result<(), Failure> {
         let request = TxnRequest::of(events.iter().map(|event| self.operation(event)));
-        self.target.txn(request).await?;
+        self.target
+            .txn(request)
+            .await
+            .map_err(|error| self.at_destination(error))?;
         self.copied
             .fetch_add(events.len() as u64, Ordering::Relaxed);
         Ok(())
