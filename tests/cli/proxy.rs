@@ -4,7 +4,7 @@ use crate::harness::http::get_at;
 use crate::harness::proxy::{NOTIFIED, Proxy};
 use crate::harness::shell::Fixture;
 use crate::harness::tls::{Authority, named};
-use crate::harness::{TempDir, ask_until, wait_until};
+use crate::harness::{TempDir, ask_until, free_port, wait_until};
 
 /// A proxy lists itself, or passes the real member list through.
 const LISTS: [&str; 2] = ["--advertise-client-url=ITSELF", "--advertise-client-url="];
@@ -32,6 +32,36 @@ fn no_archive_or_copy_is_made_through_a_namespace() {
     let plain = Proxy::before(&cluster.servers[0], cluster.dir(), &[]);
     let archiver = cluster.spawn(&format!("archive run store --endpoints={}", plain.address));
     ask_until(|| archiver.log(), |log| log.contains("has passed"));
+}
+
+#[test]
+fn copy_ends_when_its_proxy_returns_with_a_namespace() {
+    let source = Fixture::new(1);
+    let copy = Fixture::new(1);
+    let address = format!("127.0.0.1:{}", free_port());
+    let words = format!(
+        "proxy --endpoints={} --listen-addr={address}",
+        source.servers[0].client_url()
+    );
+    let plain = source.spawn(&words);
+    source.check(&[(&format!("kv put app/old 1 --endpoints={address}"), 0, "OK")]);
+
+    let follow = copy.spawn(&format!(
+        "adopt follow --from={address} --command-timeout=60s"
+    ));
+    ask_until(
+        || copy.sh("kv get app/old").1,
+        |shown| shown.contains("app/old"),
+    );
+    drop(plain);
+    let _namespaced = source.spawn(&format!("{words} --namespace=app/"));
+    source.check(&[("kv put app/new 1", 0, "OK")]);
+
+    ask_until(
+        || follow.log(),
+        |log| log.contains("connect to the members"),
+    );
+    assert_eq!(copy.sh("kv get new"), (0, String::new()));
 }
 
 #[test]

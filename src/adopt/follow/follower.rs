@@ -334,7 +334,8 @@ impl Follower {
             Some(watcher) => watcher,
             None => {
                 let request = Keys::all().watch_from(self.revision() + 1);
-                let started = self.source.client.watch().start(request);
+                // A new connection needs a new check of its endpoint, which may now rename keys.
+                let started = self.source.client.watch_without_reconnect().start(request);
                 self.source.check(started)?
             }
         };
