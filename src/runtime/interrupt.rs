@@ -21,6 +21,7 @@ use crate::{signals, threads};
 const DUPLICATE_WITHIN: Duration = Duration::from_millis(100);
 
 static IS_DEFERRED: AtomicBool = AtomicBool::new(false);
+static IGNORES_SIGINT: AtomicBool = AtomicBool::new(false);
 /// The first signal after [`defer`], and its time.
 static FIRST: OnceLock<(i32, Instant)> = OnceLock::new();
 static ARRIVAL: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
@@ -28,6 +29,12 @@ static LAST_STEPS: Mutex<Vec<Box<dyn Fn() + Send>>> = Mutex::new(Vec::new());
 
 /// From now on, the first signal only asks the command to return.
 pub fn defer() {
+    defer_unless_ignored();
+    IGNORES_SIGINT.store(false, Ordering::SeqCst);
+}
+
+/// Like [`defer`], but SIGINT stays ignored if the process has inherited that. A script can so protect a backup.
+pub fn defer_unless_ignored() {
     IS_DEFERRED.store(true, Ordering::SeqCst);
     listen();
     signals::disable_default_actions();
@@ -76,6 +83,7 @@ impl Drop for LastStep {
 fn listen() {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {
+        IGNORES_SIGINT.store(signals::is_ignored(SIGINT), Ordering::SeqCst);
         let mut signals =
             iterator::Signals::new([SIGINT, SIGTERM]).expect("the signals can be caught");
         let started = threads::spawn("signals", move || signals.forever().for_each(receive));
@@ -84,6 +92,10 @@ fn listen() {
 }
 
 fn receive(signal: i32) {
+    if signal == SIGINT && IGNORES_SIGINT.load(Ordering::SeqCst) {
+        return;
+    }
+
     if IS_DEFERRED.load(Ordering::SeqCst) {
         let is_second = FIRST
             .get()

@@ -126,15 +126,19 @@ impl Signals {
 }
 
 /// Returns true if SIGHUP is ignored, as under `nohup`. Installing a handler would then undo that.
+pub fn is_under_nohup() -> bool {
+    is_ignored(libc::SIGHUP)
+}
+
 #[expect(
     unsafe_code,
     reason = "no wrapper reads an action without replacing it"
 )]
-pub fn is_under_nohup() -> bool {
+pub(crate) fn is_ignored(signal: i32) -> bool {
     // SAFETY: zeros are a valid `sigaction`. Without a new action, the call only writes the current one.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
-        libc::sigaction(libc::SIGHUP, std::ptr::null(), &mut action);
+        libc::sigaction(signal, std::ptr::null(), &mut action);
         action.sa_sigaction == libc::SIG_IGN
     }
 }

@@ -128,7 +128,7 @@ impl Export {
             },
         };
 
-        interrupt::defer();
+        interrupt::defer_unless_ignored();
         let dirs = export.directories(cluster_id, target);
         bar.finish_and_clear();
         let dirs = dirs.map_err(database::into_fault)?;

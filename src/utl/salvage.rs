@@ -87,7 +87,7 @@ fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
     kv_raft::check_pair(&ReadOnlyDisk, wal, snap)?;
     let remains = Remains::read(snap)?;
 
-    interrupt::defer();
+    interrupt::defer_unless_ignored();
     let scratch = Scratch::beside(file)?;
     let tables = Tables::open_offline(&scratch.join("tables"))?;
     let load = |batch| interrupt::check().and_then(|()| tables.load(batch));

@@ -207,7 +207,7 @@ impl Restore {
         let status = database.status(&bar)?;
         bar.finish_and_clear();
 
-        interrupt::defer();
+        interrupt::defer_unless_ignored();
         let bar = progress::bytes(globals.voice, "restoring", size);
         let made = planned.run_from(&status, &mut |keep| {
             database.read(&bar, &mut |batch| {

@@ -133,7 +133,7 @@ async fn save(
     };
     let client = context.client().await?.with_timeout(timeout);
 
-    interrupt::defer();
+    interrupt::defer_unless_ignored();
     let part = Part::create(path)?;
     let voice = context.voice;
     // On a terminal, a progress bar replaces the log lines.
