@@ -1,5 +1,6 @@
 //! The flags that all loads share: endpoints, credentials, number of clients, and report format.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -136,6 +137,10 @@ pub(crate) struct Global {
     /// The tasks that update the endpoints of the connections. The lock lets [`Global::connect`] add one.
     #[arg(skip)]
     syncs: Arc<Mutex<task::Set>>,
+
+    /// True once a server was reached. From then on, the run ends with a report.
+    #[arg(skip)]
+    pub(crate) has_connected: Cell<bool>,
 }
 
 /// What a report looks like.
@@ -239,6 +244,8 @@ impl Global {
         }
 
         self.reach(&connections[0]).await?;
+        self.has_connected.set(true);
+
         let clients = connections.iter().cycle();
         Ok(clients
             .take(self.clients.max(1) as usize)
@@ -255,14 +262,15 @@ impl Global {
             Voice::Own => STALL_TIMEOUT,
             Voice::Etcd => Duration::MAX,
         };
-        let answer = tokio::time::timeout(limit, call).await;
-        let late = |_| {
-            format!(
-                "no answer from {} within {limit:?}; to find out why:  kv doctor",
+
+        let Ok(answer) = tokio::time::timeout(limit, call).await else {
+            let text = format!(
+                "no answer from {} within {limit:?}",
                 self.endpoints.join(", ")
-            )
+            );
+            return Err(Failure::error(text).with_hint("To find out why:  kv doctor"));
         };
-        Ok(answer.map_err(late)??)
+        Ok(answer?)
     }
 
     /// Fails if no server is reachable. Otherwise the load would wait forever and measure nothing.

@@ -202,7 +202,12 @@ fn run(voice: Voice, line: &Line<'_>) -> Result<(), Failure> {
         _ => failure,
     });
 
-    let outcome = outcome?;
+    let outcome = match outcome {
+        Err(failure) if voice == Voice::Own && global.has_connected.get() => {
+            Outcome::unprepared(failure)
+        }
+        outcome => outcome?,
+    };
     outcome.print(&global)?;
     match outcome.failure {
         Some(failure) if interrupt::has_arrived() => Err(Failure::new(Exit::Signal, failure)),

@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
+use futures_util::future::select_ok;
 use kv_api::error::Detailed;
 use kv_api::etcdserverpb::{PutRequest, RangeRequest, TxnRequest, WatchResponse};
 use kv_api::mvccpb::KeyValue;
@@ -19,7 +20,7 @@ use super::flags::Global;
 use super::keys::{KeySpace, random_bytes};
 use super::load::{Run, STALL_TIMEOUT, Shares};
 use super::recorder::Recorder;
-use super::report::{Outcome, Part};
+use super::report::Outcome;
 use super::txn::put;
 
 /// The number of keys in one range request.
@@ -115,7 +116,15 @@ impl Mixed {
         interrupt::defer();
         let (mut watcher, created) = match workload.prepare(global, &control_client).await {
             Ok(prepared) => prepared,
-            Err(failure) => return Ok(workload.abandon(&control_client, failure).await),
+            Err(failure) => {
+                if let Err(kept) = workload
+                    .delete_keys(global, &control_client, STALL_TIMEOUT)
+                    .await
+                {
+                    kv_cmdline::remark(format_args!("Warning: {}", kept.text()));
+                }
+                return Err(failure);
+            }
         };
         // The revision up to which the watcher has received the events.
         let (reached, mut progress) = watch::channel(created);
@@ -160,10 +169,9 @@ impl Mixed {
         }
         drop(watcher);
 
-        // The deletion is no part of the members' costs, so it follows their last sample.
-        let deadline = Instant::now() + run.clean_up_timeout();
-        let mut outcome = run.end().await.own_load();
-        let deleted = workload.delete_keys(&control_client, deadline).await;
+        let deletion = workload.delete_keys(global, &control_client, run.clean_up_timeout());
+        let (outcome, deleted) = tokio::join!(run.end(), deletion);
+        let mut outcome = outcome.own_load();
         outcome.failure = deleted.err().or(outcome.failure);
         Ok(outcome)
     }
@@ -209,28 +217,20 @@ impl Workload {
         Ok((watcher, revision))
     }
 
-    /// Ends a run whose keys could not be created. Its report has only that error.
-    async fn abandon(&self, client: &Client, failure: Failure) -> Outcome {
-        if let Err(kept) = self
-            .delete_keys(client, Instant::now() + STALL_TIMEOUT)
-            .await
-        {
-            kv_cmdline::remark(format_args!("Warning: {}", kept.text()));
-        }
+    /// Sends the deletion once for each endpoint, because a member may hang. The client uses its endpoints in turn.
+    async fn delete_keys(
+        &self,
+        global: &Global,
+        client: &Client,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
+        let kv = client.with_timeout(Some(timeout)).kv();
+        let attempts = global
+            .endpoints
+            .iter()
+            .map(|_| Box::pin(kv.delete(self.all_keys().deletion())));
+        let deleted = select_ok(attempts).await;
 
-        let recorder = Recorder::new(self.start);
-        recorder.failure(failure.text());
-        Outcome {
-            parts: vec![Part::new("put", recorder.report(self.start.elapsed()))],
-            is_ours: true,
-            failure: Some(failure.context("cannot create the keys")),
-            ..Outcome::default()
-        }
-    }
-
-    async fn delete_keys(&self, client: &Client, deadline: Instant) -> Result<(), Failure> {
-        let kv = client.with_timeout(Some(deadline - Instant::now())).kv();
-        let deleted = kv.delete(self.all_keys().deletion()).await;
         let kept = |error| format!("keys may remain below {}: {error}", self.prefix).into();
         deleted.map(drop).map_err(kept)
     }

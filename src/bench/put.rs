@@ -11,6 +11,7 @@ use kv_text::{format_duration, go, human_size};
 use super::flags::Global;
 use super::keys::{KeySpace, key};
 use super::load;
+use super::recorder::UNANSWERED;
 use super::report::Outcome;
 
 /// Measure writes of single keys
@@ -74,7 +75,8 @@ impl Put {
         let mut outcome = measured.await?.with_blank_lines();
         drop(compactor);
 
-        if self.check_hashkv && outcome.failure.is_none() {
+        let is_answering = !outcome.parts[0].report.errors.contains_key(UNANSWERED);
+        if self.check_hashkv && is_answering {
             tokio::select! {
                 biased;
                 () = interrupt::arrived() => {}

@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 /// Maximum number of distinct error messages. Messages can contain numbers and addresses, so they may all differ.
 const MAX_DISTINCT_ERRORS: usize = 100;
 
+pub(crate) const UNANSWERED: &str = "no answer before the end of the run";
+
 /// The measurements of all clients of a run. The clients share one histogram: at 100 KB or more each, a thousand
 /// histograms would slow down the benchmark itself.
 #[derive(Clone)]
@@ -56,7 +58,7 @@ struct Unanswered<'a>(&'a Recorder);
 
 impl Drop for Unanswered<'_> {
     fn drop(&mut self) {
-        self.0.failure("no answer before the end of the run");
+        self.0.failure(UNANSWERED);
     }
 }
 

@@ -3,9 +3,10 @@
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
+use crate::harness::cluster::leader;
 use crate::harness::process::{Process, signal};
 use crate::harness::shell::{Fixture, Shell};
-use crate::harness::{ask_until, binary, wait_for_moment, wait_until};
+use crate::harness::{ask_until, binary, block_on, wait_for_moment, wait_until};
 
 fn end_of(process: &mut Process) -> ExitStatus {
     wait_until("the command ends", || process.exited())
@@ -74,7 +75,7 @@ fn bench_reports_a_full_quota_and_fails_without_a_success() {
         (
             "kv bench --key-space-size=50 --val-size=100kB",
             1,
-            "1 failed: etcdserver: mvcc: database space exceeded",
+            "[1]\tetcdserver: mvcc: database space exceeded",
         ),
         (
             "kv bench put --total=1 --val-size=1.8MB",
@@ -83,6 +84,30 @@ fn bench_reports_a_full_quota_and_fails_without_a_success() {
         ),
     ]);
     assert_no_keys(&cluster);
+}
+
+#[test]
+#[ignore = "full set: slow"]
+fn bench_removes_its_keys_while_a_follower_hangs() {
+    let cluster = Fixture::new(3);
+    let follower = &cluster.servers[(block_on(leader(&cluster.servers)) + 1) % 3];
+    let urls = Vec::from_iter(cluster.servers.iter().map(|server| server.client_url())).join(",");
+    let mut load = cluster.spawn(&format!(
+        "bench --duration=1h --rate=20 --key-space-size=10 --endpoints={urls}"
+    ));
+    wait_for_revision(&cluster, 5);
+
+    follower.signal("-STOP");
+    signal("-TERM", load.pid());
+    end_of(&mut load);
+    assert_no_keys(&cluster);
+}
+
+#[test]
+fn backup_in_the_background_of_a_script_ignores_sigint() {
+    let line = "kv backup a.db --endpoints=127.0.0.1:1 --command-timeout=1h & \
+                until [ -e a.db.part ]; do sleep 0.1; done; kill -INT $!; kv get a; kill $!; wait $!";
+    Fixture::new(1).check(&[(line, 128 + libc::SIGTERM, "")]);
 }
 
 #[test]

@@ -10,12 +10,14 @@ pub(crate) mod etcd;
 pub(crate) mod json;
 pub(crate) mod terminal;
 
+use std::time::Instant;
+
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Failure, Voice};
 
 use super::cost::Member;
 use super::flags::{Form, Global};
-use super::recorder::Report;
+use super::recorder::{Recorder, Report};
 
 /// The results of a load.
 #[derive(Default)]
@@ -51,6 +53,18 @@ impl Part {
 }
 
 impl Outcome {
+    /// Returns the report of a load that the cluster has failed before its start.
+    pub(crate) fn unprepared(failure: Failure) -> Outcome {
+        let start = Instant::now();
+        let recorder = Recorder::new(start);
+        recorder.failure(failure.text());
+        Outcome {
+            parts: vec![Part::new("preparation", recorder.report(start.elapsed()))],
+            failure: Some(failure),
+            ..Outcome::default()
+        }
+    }
+
     /// Sets the heading that etcd's report format prints before the results of each request type.
     pub(crate) fn with_headings<const PARTS: usize>(
         mut self,
