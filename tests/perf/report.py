@@ -220,6 +220,13 @@ def performance(results, figures):
         bandwidth. The rates are those of 100 clients on one connection. Where they wait only for the network, both servers are equal.""")
     yield from comparison(results, rows.production(results))
 
+    yield "## Watches that start in the past"
+    yield paragraph("""
+        One member with mutual TLS is killed and restarted. Each of 30 clients then watches its own prefix from that prefix's last change,
+        writes to it, and waits for the event. For the replay, 50,000 keys of 200 bytes are written twice, in scattered order. One client
+        then watches 300 prefixes of 100 keys each, from revision 1.""")
+    yield from comparison(results, rows.HISTORY)
+
     yield "## Where etcd wins"
     lost = [row for row in rows.compared(results) if row.etcd_wins(results)]
     yield from comparison(results, lost) if lost else ["etcd has won no measure of this page."]
@@ -230,14 +237,10 @@ def performance(results, figures):
         In a trial at commit 8e63f7da, a leader that lost half of its packets was replaced after a median of 21 s, and in etcd after 12 s.
         Most writes fail until then.""")
     yield paragraph("""
-        etcd is faster if many watches on one stream replay a long history. In a trial that `make bench` does not repeat, 50,000 keys of
-        200 bytes were written twice, in scattered order. One Go client then watched 300 prefixes of 100 keys each, from revision 1.
-        kv at commit 3389d426 needed 2 s, and etcd 0.6 to 1.1 s. kv limits the queue of a stream to about 1 MiB, and reads the history
-        again for the watches whose events did not fit.""")
-    yield paragraph("""
         A median hides rare pauses. At commit dc0d0a97, the p99 at 500 puts per second was sampled 27 times, after restarts with a million
         keys. Two consecutive samples of kv were 177 and 133 ms, for an unknown reason. Its others were under 3 ms.
-        etcd's worst was 10 ms.""")
+        etcd's worst was 10 ms. These pauses did not repeat in twelve such restarts at commit 753e434f, each followed by a compaction.
+        The longest of 60,000 puts then took 31 ms. With etcd, the longest of 25,000 took 152 ms.""")
 
     yield "## On loopback, without TLS"
     yield paragraph("""

@@ -96,7 +96,7 @@ class Row:
 
 def compared(results):
     """Returns all measures that both servers have."""
-    return [*HEADLINE, *API_SERVER, *TRICKLE, *MODEL, *production(results), *LOOPBACK, *PROXY]
+    return [*HEADLINE, *API_SERVER, *TRICKLE, *MODEL, *production(results), *HISTORY, *LOOPBACK, *PROXY]
 
 
 def production(results):
@@ -110,7 +110,9 @@ def production(results):
     yield Row("50 ms round trip: failures of 200 puts of 140 kB at once", "distance.50.burst.failed", "")
     for time in (0, 50):
         yield Row(f"{time} ms round trip: catch up by a snapshot of 131 MB", f"catch_up.{time}.time", "s")
+    yield Row("5 ms per sync at the receiver: catch up by a snapshot of 131 MB", "catch_up.slow.time", "s")
     yield Row("40 lists of 5 MB on one connection: median put", "one_connection.put.p50", "s")
+    yield Row("40 lists of 5 MB on one connection: put p99", "one_connection.put.p99", "s")
     yield Row("40 lists of 5 MB on one connection: lists", "one_connection.put.rate", "/s")
     yield Row("quiet watches cancelled in 30 catch-ups", "quiet_watch.watch.failed", "")
 
@@ -136,6 +138,13 @@ TRICKLES = (0.2, 1, 5)
 TRICKLE = [Row(f"puts at {rate}/s: written per day", f"trickle.{rate}.daily", "GB") for rate in TRICKLES]
 
 MODEL = [Row("model of Kubernetes: updates", "updates.rate", "/s")]
+
+HISTORY = [
+    Row("30 quiet watches of one key, 25,000 revisions: last event", "resume.short.time", "s"),
+    Row("30 quiet watches of one key, 200,000 revisions: last event", "resume.long.time", "s"),
+    Row("30 quiet watches of 1,000 keys, 200,000 revisions: last event", "resume.wide.time", "s"),
+    Row("300 prefix watches replay on one stream", "replay.watches.time", "s"),
+]
 
 WRITES = [("median put at 500/s", "paced.p50", "s"), ("puts of 1 KiB", "small.rate", "/s"), ("puts of 64 KiB", "large.rate", "/s")]
 

@@ -61,6 +61,10 @@ func main() {
 		"watches": func() figures { return watches(clients[0], number(0)) },
 		"lists":   func() figures { return lists(clients[0], duration(0)) },
 		"quiet":   func() figures { return quiet(clients[0], clients[1], number(0), number(1)) },
+		"history": func() figures { return history(clients[0], number(0), number(1)) },
+		"resume":  func() figures { return resume(connect) },
+		"scatter": func() figures { return scatter(clients[0], number(0)) },
+		"replay":  func() figures { return replay(clients[0], number(0)) },
 		"updates": func() figures { return updates(connect, number(0), duration(1)) },
 	}
 	json.NewEncoder(os.Stdout).Encode(loads[os.Args[3]]())
