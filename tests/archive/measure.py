@@ -14,6 +14,7 @@ MEGABYTES = scaled(1024)
 CHANGES = scaled(1_000_000)
 SECONDS = scaled(30)
 INTERVAL = 10
+PAIRS = 5
 # The loaded keys are not overwritten, so the data keeps its size.
 PUTS = ["bench", "put", "--prefix=load/", "--key-space-size=100000", "--conns=4", "--clients=64"]
 STEADY = [*PUTS, "--rate=2000", "--val-size=256"]
@@ -23,10 +24,22 @@ def peak_mib(process):
     return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text())[1]) / 1024
 
 
-def p99_ms(stage, runs=3):
-    """Returns the median of several runs."""
-    reports = [stage.kv(*STEADY, f"--duration={SECONDS}s", "--write-out=json", stage.endpoints) for _ in range(runs)]
-    return statistics.median(json.loads(report)["latency_ms"]["p99"] for report in reports)
+def p99_ms(stage):
+    report = stage.kv(*STEADY, f"--duration={SECONDS}s", "--write-out=json", stage.endpoints)
+    return json.loads(report)["latency_ms"]["p99"]
+
+
+def p99_ratio(stage):
+    """Measures one pair: with an archiver that continues its chain, and then at once without one."""
+    archiver = stage.start_archiver(f"--interval={INTERVAL}s", "--base-pause=24h")
+    stage.wait_for_archive()
+    archived = p99_ms(stage)
+
+    archiver.terminate()
+    archiver.wait()
+    alone = p99_ms(stage)
+    print(f"put p99: {alone:.2f} ms alone, {archived:.2f} ms with the archiver", flush=True)
+    return archived / alone
 
 
 def costs(stage):
@@ -34,27 +47,30 @@ def costs(stage):
     for batch in range(MEGABYTES * 8):
         puts = [{"request_put": {"key": b"data/%d/%d" % (batch, number), "value": os.urandom(1024)}} for number in range(128)]
         until(lambda: stage.call("kv/txn", success=puts))
-    alone = p99_ms(stage)
     load = stage.launch([KV, *STEADY, "--duration=1h", stage.endpoints], "load")
     archiver = stage.start_archiver(f"--interval={INTERVAL}s", "--base-pause=10s")
     until(lambda: "begins with" in stage.log(), 10 * TIMEOUT)
     # The first test restore begins now.
     yield "peak memory without a test restore, MiB", peak_mib(archiver), "<", 256
     until(lambda: "has passed" in stage.log(), 10 * TIMEOUT)
-    load.kill()
-    archived = p99_ms(stage)
-    print(f"put p99: {alone:.2f} ms alone, {archived:.2f} ms with the archiver")
-    yield "rise of put p99, %", 100 * (archived / alone - 1), "<", 20
 
     # A change of roles begins a new chain. The first one is then replayed and compared with it, which needs the most memory.
-    stage.launch([KV, *STEADY, "--duration=1h", stage.endpoints], "load")
     stage.call("auth/role/add", name="reader")
     until(lambda: stage.log().count("has passed") >= 3, 20 * TIMEOUT)
     assert stage.chains()[0]["test"]["compared_with"]
     # This has no goal: it is the size of two indexes, which grows with the number of keys.
     print(f"peak memory with a test restore: {peak_mib(archiver):.1f} MiB")
 
+    load.kill()
+    archiver.terminate()
+    archiver.wait()
+    ratio = statistics.median(p99_ratio(stage) for _ in range(PAIRS))
+    yield "rise of put p99, %", 100 * (ratio - 1), "<", 20
+
     # The archiver dies too, shortly before it would store the next segment.
+    archiver = stage.start_archiver(f"--interval={INTERVAL}s", "--base-pause=24h")
+    stage.wait_for_archive()
+    stage.launch([KV, *STEADY, "--duration=1h", stage.endpoints], "load")
     start = stage.revision()
     until(lambda: stage.chains()[-1]["to"]["revision"] > start)
     end = time.monotonic() + INTERVAL - 1
