@@ -30,6 +30,15 @@ func main() {
 	load := newLoad(startServers(dir, *apiserver, below, *calm), *objects)
 	log.Printf("two API servers run")
 
+	// An API server silently falls back to Range. Check now, because a restart resets the counters.
+	await("a successful call of RangeStream", func() error {
+		if below.streamedRanges() == 0 {
+			return errors.New("the members have counted none")
+		}
+		return nil
+	})
+	log.Printf("they have called RangeStream %.0f times", below.streamedRanges())
+
 	began := time.Now()
 	load.run(func() {
 		load.filled.Wait()

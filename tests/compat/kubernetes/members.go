@@ -3,9 +3,13 @@ package main
 import (
 	"context"
 	"fmt"
+	"io"
 	"log"
+	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
+	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -164,4 +168,18 @@ func within(limit time.Duration) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	time.AfterFunc(limit, cancel)
 	return ctx
+}
+
+// streamedRanges returns how many calls of RangeStream the members have completed since their start.
+func (m *members) streamedRanges() (calls float64) {
+	series := regexp.MustCompile(`(?m)^grpc_server_handled_total\{grpc_code="OK",grpc_method="RangeStream",.*\} (\S+)$`)
+	for _, each := range m.all {
+		response := value(http.Get(each.metrics + "/metrics"))
+		page := value(io.ReadAll(response.Body))
+		response.Body.Close()
+		if found := series.FindSubmatch(page); found != nil {
+			calls += value(strconv.ParseFloat(string(found[1]), 64))
+		}
+	}
+	return calls
 }
