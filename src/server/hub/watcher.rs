@@ -41,6 +41,8 @@ pub(crate) struct Watcher {
     /// never report a lower revision.
     pub(crate) start: i64,
     pub(crate) next: i64,
+    /// False after a search for the watcher's next change. Until it passes a change, another search would find no more.
+    pub(crate) needs_search: bool,
     pub(crate) state: State,
     pub(crate) puts: bool,
     pub(crate) deletes: bool,
@@ -83,6 +85,7 @@ impl Watcher {
                 0 => now + 1,
                 start => start,
             },
+            needs_search: true,
             state: State::Unsynced,
             puts: !filters(FilterType::Noput),
             deletes: !filters(FilterType::Nodelete),
