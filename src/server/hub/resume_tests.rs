@@ -30,7 +30,7 @@ fn key(number: usize) -> Vec<u8> {
     format!("{number:05}").into()
 }
 
-/// An event. The values of a key are told apart by their revisions.
+/// An event. Its revision identifies the value.
 #[derive(Clone, Debug, PartialEq)]
 struct Change {
     revision: i64,
