@@ -239,8 +239,7 @@ fn mutated_config_files_are_accepted_or_rejected_with_a_reason() {
     for _ in 0..3000 {
         let settings = mutate(&mut random, example.as_bytes());
         std::fs::write(&path, &settings).expect("a file");
-        let checked =
-            config_file::load(&path, true).and_then(|typed| Config::check(&typed).map(|_| ()));
+        let checked = config_file::load(&path).and_then(|typed| Config::check(&typed).map(|_| ()));
         match checked.map_err(|reason| reason.text) {
             Ok(()) => good += 1,
             Err(reason) => {

@@ -111,9 +111,9 @@ const TEXTS: &[&str] = &["cors", "host-whitelist"];
 const LISTS: &[&str] = &["cipher-suites", "log-outputs", "discovery-endpoints"];
 
 /// Reads a file on top of the built-in defaults.
-pub fn load(path: &Path, takes_units: bool) -> Result<FlagValues, Reason> {
+pub fn load(path: &Path) -> Result<FlagValues, Reason> {
     let text = fs::read_to_string(path).map_err(|error| Reason::open(path.display(), &error))?;
-    read(&text, takes_units)
+    read(&text)
 }
 
 /// Resolves YAML merge keys (`<<`). A mapping's own keys take precedence.
@@ -134,17 +134,14 @@ fn merge(value: &mut Json) {
     }
 }
 
-fn read(text: &str, takes_units: bool) -> Result<FlagValues, Reason> {
+fn read(text: &str) -> Result<FlagValues, Reason> {
     let mut document: Json = serde_yaml_ng::from_str(text)
         .map_err(|error| format!("error converting YAML to JSON: {}", complaint(&error)))?;
     merge(&mut document);
     // Like etcd, report the first wrong key in alphabetical order.
     document.sort_all_objects();
 
-    let mut typed = FlagValues {
-        takes_units,
-        ..FlagValues::default()
-    };
+    let mut typed = FlagValues::default();
     match document {
         Json::Null => {}
         Json::Object(settings) => {
@@ -299,15 +296,6 @@ fn set(
 ) -> Result<(), Reason> {
     let before = read_as_before(flag.kind(), value);
     let value = before.as_ref().unwrap_or(value);
-    if let Some(text) = value
-        .as_str()
-        .filter(|_| typed.takes_units && flag.unit().is_some())
-    {
-        let taken = typed.take(flag, text);
-        return taken
-            .map_err(|reason| reason.context(format!("invalid value {text:?} for {name}")));
-    }
-
     let wrong = |kind: &str| mismatch(value, kind, place);
     let (int, uint) = match name {
         "quota-backend-bytes" => ("int64", "uint"),
@@ -415,7 +403,7 @@ mod tests {
     use crate::config::Config;
 
     fn read(text: &str) -> Result<FlagValues, String> {
-        super::read(text, false).map_err(|reason| reason.text)
+        super::read(text).map_err(|reason| reason.text)
     }
 
     #[test]

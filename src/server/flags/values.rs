@@ -27,7 +27,7 @@ impl FoundFlag {
     }
 
     /// Returns the unit of the flag's value. That of a number is named in its help.
-    pub(crate) fn unit(self) -> Option<Unit> {
+    fn unit(self) -> Option<Unit> {
         let FoundFlag::Flag(flag) = self else {
             return None;
         };
@@ -75,7 +75,9 @@ impl FlagValues {
             _ => given,
         };
         let plain = match known.unit().filter(|_| self.takes_units) {
-            Some(unit) => &unit.to_plain(given)?,
+            Some(unit) => &unit
+                .to_plain(given)
+                .map_err(|why| format!("parse error: {why}"))?,
             None => given,
         };
 

@@ -60,7 +60,7 @@ pub(crate) fn configure(
 ) -> Result<Configured, ConfigError> {
     let typed = match config_file(&typed, &environment) {
         Some(path) => {
-            let mut file = from_file(&path, typed.takes_units)?;
+            let mut file = from_file(&path)?;
             // These are commands for one start, so they do not belong in the file. etcd ignores the last one, and an
             // old service may still have it.
             file.init |= typed.init;
@@ -125,12 +125,12 @@ fn config_file(typed: &FlagValues, environment: &[(String, String)]) -> Option<S
         .cloned()
 }
 
-fn from_file(path: &str, takes_units: bool) -> Result<FlagValues, ConfigError> {
+fn from_file(path: &str) -> Result<FlagValues, ConfigError> {
     info!(
         path,
         "loaded server configuration, other configuration command line flags and environment variables will be ignored if provided"
     );
-    let mut typed = config_file::load(Path::new(path), takes_units).map_err(early)?;
+    let mut typed = config_file::load(Path::new(path)).map_err(early)?;
     use_default_host(&mut typed);
     Ok(typed)
 }
