@@ -16,14 +16,14 @@ use kv_state::auth::Caller;
 use kv_state::machine::Command;
 use kv_state::mvcc::{EventType, Progress};
 
-use super::core::MAX_CHECKED_KEYS;
+use super::core::{FIRST_CHECKED_KEYS, MAX_CHECKED_KEYS};
 use super::tests::decode;
 use super::*;
 use crate::testing::single_member::with_member;
 
 const KEYS: usize = MAX_CHECKED_KEYS + 100;
-/// The last key that a search from the first key can check.
-const LAST_CHECKED: usize = MAX_CHECKED_KEYS - 1;
+/// For each limit, the last key that a search from the first key can check.
+const LAST_CHECKED: [usize; 2] = [FIRST_CHECKED_KEYS - 1, MAX_CHECKED_KEYS - 1];
 const STREAMS: usize = 3;
 
 fn key(number: usize) -> Vec<u8> {
@@ -192,20 +192,22 @@ impl World<'_> {
         }
     }
 
+    /// Returns the revision of the member with the watches, and its last compaction.
+    fn bounds(&self) -> (i64, i64) {
+        let node = &self.task.node;
+        node.query_local(|machine| (machine.store.revision(), machine.store.compacted()))
+    }
+
     async fn watch(&mut self, stream: usize) {
-        let (now, compacted) = self
-            .task
-            .node
-            .query_local(|machine| (machine.store.revision(), machine.store.compacted()));
+        let (now, compacted) = self.bounds();
         let picked = self.pick();
         let (first, range_end, inner) = match self.random.u8(..10) {
-            0..2 => (
-                0,
-                key(MAX_CHECKED_KEYS + self.random.usize(..2)),
-                LAST_CHECKED,
-            ),
-            2 => (picked, vec![0], picked),
-            3..6 => (picked, key(picked + self.random.usize(1..100)), picked),
+            0..3 => {
+                let last = LAST_CHECKED[self.random.usize(..2)];
+                (0, key(last + self.random.usize(1..=2)), last)
+            }
+            3 => (picked, vec![0], picked),
+            4..7 => (picked, key(picked + self.random.usize(1..100)), picked),
             _ => (picked, Vec::new(), picked),
         };
 
@@ -229,7 +231,32 @@ impl World<'_> {
             progress_notify: self.random.bool(),
             ..WatchCreateRequest::default()
         };
+        self.create(stream, request).await;
+    }
 
+    /// Watches ranges on both sides of each limit. A search has to check all their later changes before it finds the first.
+    async fn watch_at_limits(&mut self) {
+        // This fills a slice, after which a watcher searches with the higher limit.
+        self.write(KEYS - 1..KEYS, 0, SMALL_SLICE_BYTES).await;
+        let start_revision = self.revision;
+
+        let [low, high] = LAST_CHECKED;
+        for keys in [high..KEYS, low..high, 0..low] {
+            self.write(keys, 0, 1).await;
+        }
+        for end in [low + 1, low + 2, high + 1, high + 2] {
+            let request = WatchCreateRequest {
+                key: key(0),
+                range_end: key(end),
+                start_revision,
+                ..WatchCreateRequest::default()
+            };
+            self.create(end % STREAMS, request).await;
+        }
+    }
+
+    async fn create(&mut self, stream: usize, request: WatchCreateRequest) {
+        let (now, compacted) = self.bounds();
         let (requests, _, watches) = &mut self.streams[stream];
         requests
             .create(request.clone(), Ok(Who::Anonymous), now)
@@ -355,11 +382,7 @@ async fn compare(seed: u64, member: &DataService, leader: &DataService) {
 
     for round in 0..6 {
         match round {
-            // A search has to check each key of the second write, before it finds the first.
-            1 => {
-                world.write(LAST_CHECKED..KEYS, 0, 1).await;
-                world.write(0..LAST_CHECKED, 0, 1).await;
-            }
+            1 => world.watch_at_limits().await,
             4 => world.writers.truncate(1),
             _ => {}
         }
