@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kv_api::kvpb::{FollowRecord, Origin};
 use kv_api::mvccpb::KeyValue;
-use kv_client::{Config, Keys, Watcher, history};
-use kv_online::side::Side;
+use kv_client::{Config, Watcher, history};
+use kv_online::side::{Side, WATCH_TIMEOUT};
 use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -27,9 +27,6 @@ const SEGMENT_BYTES: usize = 4 << 20;
 
 /// Maximum number of concurrent requests for TTLs.
 const LEASE_REQUESTS: usize = 64;
-
-/// The watch counts as broken if a revision that exists does not arrive within this time.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The revisions for the next segment.
 #[derive(Default)]
@@ -94,11 +91,8 @@ impl Feed {
         };
         let before = revision - i64::from(is_complete(&side).await?);
 
-        let watch = side.client.watch_without_reconnect();
-        let request = Keys::all().watch_from(before + 1);
-        let created = timeout(WATCH_TIMEOUT, watch.create(request)).await;
         let mut feed = Feed {
-            watcher: side.check(created.unwrap_or(Err(kv_client::Error::DeadlineExceeded)))?,
+            watcher: side.watch_from(before + 1).await?,
             has_origins: side.is_kv().await?,
             mark: Mark::without_digest(before),
             received: Vec::new(),

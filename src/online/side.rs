@@ -16,8 +16,9 @@ use kv_api::etcdserverpb::{
 use kv_api::fence::Fence;
 use kv_api::kvpb::LeaseRecord;
 use kv_base::Reason;
-use kv_client::{Client, Config, Endpoint, Keys};
+use kv_client::{Client, Config, Endpoint, Keys, Watcher};
 use kv_cmdline::{Failure, Voice, progress};
+use tokio::time::timeout;
 use tonic::Code;
 
 /// The timeout of calls that take longer the more data the cluster has.
@@ -26,6 +27,9 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 /// The timeout for fetching a member's metrics. It is shorter than the default `--command-timeout`, which limits a
 /// cut-over.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A watch counts as broken if its creation, or a revision that exists, does not arrive within this time.
+pub const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -124,6 +128,18 @@ impl Side {
                  members instead"
             ))),
         }
+    }
+
+    /// Watches all keys from `revision`, under their names in the cluster. The watch ends with its connection.
+    pub async fn watch_from(&self, revision: i64) -> Result<Watcher> {
+        let watch = self.client.watch_without_reconnect();
+        let request = Keys::all().watch_from(revision);
+        let created = timeout(WATCH_TIMEOUT, watch.create(request)).await;
+        let watcher = self.check(created.unwrap_or(Err(kv_client::Error::DeadlineExceeded)))?;
+
+        // The client may have reconnected since the first check, and another server may now have the address.
+        self.check_key_names().await?;
+        Ok(watcher)
     }
 
     /// Returns when the connection has failed, and a new one cannot be opened.

@@ -1,10 +1,14 @@
 //! A proxy is not the cluster: the tools recognize it, and it reports the state of its members.
 
+use kv_client::Config;
+use kv_online::side::Side;
+
+use crate::harness::client::TIMEOUT;
 use crate::harness::http::get_at;
 use crate::harness::proxy::{NOTIFIED, Proxy};
 use crate::harness::shell::Fixture;
 use crate::harness::tls::{Authority, named};
-use crate::harness::{TempDir, ask_until, free_port, wait_until};
+use crate::harness::{TempDir, ask_until, eventually, free_port, wait_until};
 
 /// A proxy lists itself, or passes the real member list through.
 const LISTS: [&str; 2] = ["--advertise-client-url=ITSELF", "--advertise-client-url="];
@@ -62,6 +66,30 @@ fn copy_ends_when_its_proxy_returns_with_a_namespace() {
         |log| log.contains("connect to the members"),
     );
     assert_eq!(copy.sh("kv get new"), (0, String::new()));
+}
+
+#[tokio::test]
+async fn copy_gets_no_events_if_a_namespace_appears_before_its_watch() {
+    let source = Fixture::new(1);
+    let address = format!("127.0.0.1:{}", free_port());
+    let words = format!(
+        "proxy --endpoints={} --listen-addr={address}",
+        source.servers[0].client_url()
+    );
+    let config = Config {
+        request_timeout: Some(TIMEOUT),
+        ..Config::new([&address])
+    };
+    let plain = source.spawn(&words);
+    let side = eventually("the proxy", async || Side::connect(&config).await).await;
+
+    drop(plain);
+    let _namespaced = source.spawn(&format!("{words} --namespace=app/"));
+    eventually("a new connection", async || side.revision().await).await;
+
+    let refusal = side.watch_from(1).await.err().expect("no watch");
+    let text = refusal.to_string();
+    assert!(text.contains("connect to the members"), "{text}");
 }
 
 #[test]

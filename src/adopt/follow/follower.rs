@@ -17,9 +17,9 @@ use kv_api::kvpb::{
     FollowChanges, FollowLeases, FollowRecord, FollowRequest, FollowUsers, LeaseRecord,
 };
 use kv_api::mvccpb::KeyValue;
-use kv_client::{Cause, Keys, Watcher};
+use kv_client::{Cause, Watcher};
 use kv_cmdline::{Failure, Voice, progress};
-use kv_online::side::{Result, Side, Stop};
+use kv_online::side::{Result, Side, Stop, WATCH_TIMEOUT};
 use kv_output::Reporter;
 use kv_state::machine::follow::PROVISIONAL_TTL;
 use prost::Message;
@@ -48,10 +48,6 @@ const PAUSE_FACTOR: u32 = 10;
 /// A cut-over begins only if the destination cluster has just caught up with the source in less than this time. Writes
 /// are blocked for about as long during the cut-over.
 const MAX_CATCH_UP: Duration = Duration::from_millis(250);
-
-/// The watch on the source cluster counts as broken if it sends nothing for this long while the destination cluster is
-/// behind.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Follower {
     pub(crate) source: Side,
@@ -229,8 +225,9 @@ impl Follower {
 
                 let next_poll = polled + POLL_PAUSE.max((polled - start) * PAUSE_FACTOR);
                 while !is_due() && Instant::now() < next_poll {
+                    let watcher = self.watcher().await?;
                     tokio::select! {
-                        response = self.watcher()?.next() => self.apply(response).await?,
+                        response = watcher.next() => self.apply(response).await?,
                         () = tokio::time::sleep_until(next_poll) => {}
                         () = cut_over.changed.notified() => {}
                     }
@@ -322,22 +319,18 @@ impl Follower {
     async fn catch_up(&mut self) -> Result<()> {
         let newest = self.source_revision().await?;
         while self.revision() < newest {
-            let response = tokio::time::timeout(WATCH_TIMEOUT, self.watcher()?.next()).await;
+            let watcher = self.watcher().await?;
+            let response = tokio::time::timeout(WATCH_TIMEOUT, watcher.next()).await;
             let response = response.unwrap_or(Some(Err(kv_client::Error::DeadlineExceeded)));
             self.apply(response).await?;
         }
         Ok(())
     }
 
-    fn watcher(&mut self) -> Result<&mut Watcher> {
+    async fn watcher(&mut self) -> Result<&mut Watcher> {
         let watcher = match self.watcher.take() {
             Some(watcher) => watcher,
-            None => {
-                let request = Keys::all().watch_from(self.revision() + 1);
-                // A new connection needs a new check of its endpoint, which may now rename keys.
-                let started = self.source.client.watch_without_reconnect().start(request);
-                self.source.check(started)?
-            }
+            None => self.source.watch_from(self.revision() + 1).await?,
         };
         Ok(self.watcher.insert(watcher))
     }
@@ -381,7 +374,7 @@ impl Follower {
             }
 
             if bytes < STEP_BYTES {
-                next = self.watcher()?.next().now_or_never();
+                next = self.watcher().await?.next().now_or_never();
             }
         }
 
