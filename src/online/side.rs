@@ -113,7 +113,9 @@ impl Side {
     ///
     /// Every member rejects a comparison with an empty key. The proxies of kv and etcd add their prefix to that key,
     /// which makes it valid. So this check needs no data, and does not depend on the proxy's member list.
-    async fn check_key_names(&self) -> Result<()> {
+    ///
+    /// The client reconnects by itself, so a check says nothing about later connections.
+    pub async fn check_key_names(&self) -> Result<()> {
         let comparison = Compare {
             range_end: vec![0, 0],
             ..Compare::default()

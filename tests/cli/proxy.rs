@@ -13,6 +13,14 @@ use crate::harness::{TempDir, ask_until, eventually, free_port, wait_until};
 /// A proxy lists itself, or passes the real member list through.
 const LISTS: [&str; 2] = ["--advertise-client-url=ITSELF", "--advertise-client-url="];
 
+/// Returns a free address, and the words that start a proxy of `cluster` there.
+fn plan_proxy(cluster: &Fixture) -> (String, String) {
+    let address = format!("127.0.0.1:{}", free_port());
+    let member = cluster.servers[0].client_url();
+    let words = format!("proxy --endpoints={member} --listen-addr={address}");
+    (address, words)
+}
+
 #[test]
 fn no_archive_or_copy_is_made_through_a_namespace() {
     let cluster = Fixture::new(1);
@@ -42,11 +50,7 @@ fn no_archive_or_copy_is_made_through_a_namespace() {
 fn copy_ends_when_its_proxy_returns_with_a_namespace() {
     let source = Fixture::new(1);
     let copy = Fixture::new(1);
-    let address = format!("127.0.0.1:{}", free_port());
-    let words = format!(
-        "proxy --endpoints={} --listen-addr={address}",
-        source.servers[0].client_url()
-    );
+    let (address, words) = plan_proxy(&source);
     let plain = source.spawn(&words);
     source.check(&[(&format!("kv put app/old 1 --endpoints={address}"), 0, "OK")]);
 
@@ -71,11 +75,7 @@ fn copy_ends_when_its_proxy_returns_with_a_namespace() {
 #[tokio::test]
 async fn copy_gets_no_events_if_a_namespace_appears_before_its_watch() {
     let source = Fixture::new(1);
-    let address = format!("127.0.0.1:{}", free_port());
-    let words = format!(
-        "proxy --endpoints={} --listen-addr={address}",
-        source.servers[0].client_url()
-    );
+    let (address, words) = plan_proxy(&source);
     let config = Config {
         request_timeout: Some(TIMEOUT),
         ..Config::new([&address])
@@ -90,6 +90,30 @@ async fn copy_gets_no_events_if_a_namespace_appears_before_its_watch() {
     let refusal = side.watch_from(1).await.err().expect("no watch");
     let text = refusal.to_string();
     assert!(text.contains("connect to the members"), "{text}");
+}
+
+#[test]
+fn copy_to_etcd_ends_when_the_proxy_of_etcd_returns_with_a_namespace() {
+    let source = Fixture::new(1);
+    let copy = Fixture::new(1);
+    let (address, words) = plan_proxy(&copy);
+    let plain = copy.spawn(&words);
+    copy.check(&[(&format!("kv get a --endpoints={address}"), 0, "")]);
+
+    let from = source.servers[0].client_url();
+    let follow = source.spawn(&format!(
+        "adopt follow --from={from} --to={address} --to-etcd --command-timeout=60s"
+    ));
+    ask_until(|| follow.log(), |log| log.contains("Equal at revision"));
+    drop(plain);
+    let _namespaced = copy.spawn(&format!("{words} --namespace=app/"));
+    source.check(&[("kv put app/new 1", 0, "OK")]);
+
+    ask_until(
+        || follow.log(),
+        |log| log.contains("connect to the members"),
+    );
+    assert_eq!(copy.sh("kv get --prefix app/"), (0, String::new()));
 }
 
 #[test]

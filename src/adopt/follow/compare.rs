@@ -43,6 +43,9 @@ pub(crate) async fn compare(source: &Side, target: &Side, revision: i64) -> Resu
 
         let mut pairs = (0..limit).map(|at| (ours.kvs.get(at), theirs.kvs.get(at)));
         if let Some((ours, theirs)) = pairs.find(|(ours, theirs)| ours != theirs) {
+            // Do not blame the copy if a proxy has come back with a namespace.
+            tokio::try_join!(source.check_key_names(), target.check_key_names())?;
+
             let key = ours.into_iter().chain(theirs).map(|kv| &kv.key).min();
             let key = escaped(key.expect("one of the two exists"));
             return Err(differ(

@@ -245,6 +245,8 @@ impl Follower {
     /// is complete.
     pub(crate) async fn drain(&mut self) -> Result<()> {
         self.copy_rest().await?;
+        // A namespace that has appeared during the last writes would not change the number of keys.
+        self.target.check_key_names().await?;
         // Compare the numbers of keys, because a watch can miss a deletion that is compacted at the same time.
         compare::compare_count(&self.source, &self.target, self.revision()).await?;
         if self.target.revision().await? == self.revision() {
@@ -427,6 +429,7 @@ impl Follower {
             }
         }
 
+        self.target.check_key_names().await?;
         let revisions = changes.chunk_by(|a, b| a.mod_revision == b.mod_revision);
         let revisions: Vec<Vec<&KeyValue>> = revisions.map(<[_]>::to_vec).collect();
         let mut rest = &revisions[..];
