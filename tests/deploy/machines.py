@@ -198,8 +198,8 @@ class Machine(Shell):
         # The shutdown can end this command before it returns.
         self.attempt("systemctl start --no-block poweroff.target")
         group = [directory / self.name for directory in group_of(self.network.directory)]
-        wait(f"the shutdown of {self.name}", lambda: self.attempt("true").returncode != 0 and
-             self.network.attempt(f"ip link show vb-{self.name}").returncode != 0)
+        # No command may enter the machine now: systemd would stop it with SIGSTOP, and nsenter would stop too, for good.
+        wait(f"the shutdown of {self.name}", lambda: self.network.attempt(f"ip link show vb-{self.name}").returncode != 0)
         cgroups.remove(group)
 
     def reboot(self):
