@@ -128,12 +128,13 @@ pub fn wrap(text: &str, terminal: Option<Terminal>) -> String {
 /// Wraps lines at `width`.
 ///
 /// The text after a colon and two spaces is a command. If the line is too long, the command gets its own line, and is
-/// never broken, so that it can be copied. Neither is a line that is a command with flags: its first part alone could
-/// change another cluster.
+/// never broken, so that it can be copied. Neither is a command with flags that is a whole line, or stands in backticks:
+/// its first part alone could change another cluster.
 pub fn fit(text: &str, width: usize) -> String {
     let mut out = String::new();
     for line in text.lines() {
-        let is_command = line.trim_start().starts_with("kv ctl ") && line.contains(" --");
+        let is_command =
+            line.trim_start().starts_with("kv ") && line.contains(" --") && !line.ends_with('.');
         match line.split_once(":  ") {
             None if is_command => out.push_str(&format!("{line}\n")),
             Some((label, command)) if line.chars().count() > width => {
@@ -174,20 +175,23 @@ fn last_column(line: &str) -> Option<usize> {
 }
 
 /// Returns the position of the last space within `width` characters that follows a word. If the first word is longer,
-/// returns its end.
+/// returns its end. A command in backticks counts as one word.
 fn break_before(text: &str, width: usize) -> Option<usize> {
     let limit = text
         .char_indices()
         .nth(width)
         .map_or(text.len(), |(at, _)| at);
     let first = text.len() - text.trim_start().len();
-    let last = if text[limit..].starts_with(' ') {
-        Some(limit)
-    } else {
-        text[..limit].rfind(' ')
+    let is_in_command = |at: usize| {
+        let backtick = text[..at].rfind('`');
+        backtick.is_some_and(|start| text[start..].starts_with("`kv "))
     };
-    let after_first = || text[first..].find(' ').map(|at| first + at);
-    last.filter(|at| *at > first).or_else(after_first)
+
+    let spaces = text.match_indices(' ').map(|(at, _)| at);
+    let mut spaces = spaces.filter(|at| *at > first && !is_in_command(*at));
+    let after_first = spaces.next()?;
+    let last = spaces.take_while(|at| *at <= limit).last();
+    last.or(Some(after_first))
 }
 
 #[cfg(test)]
@@ -209,6 +213,13 @@ mod tests {
         let text = "  To fix it:  kv defrag --cluster\n";
         assert_eq!(fit(text, 40), text);
         assert_eq!(fit(text, 20), "  To fix it:\n    kv defrag --cluster\n");
+
+        let line = "kv defrag --endpoints=a:1\n";
+        assert_eq!(fit(line, 20), line);
+        assert_eq!(
+            fit("run `kv defrag --endpoints=a:1`, and wait", 20),
+            "run\n`kv defrag --endpoints=a:1`,\nand wait\n"
+        );
     }
 
     #[test]
