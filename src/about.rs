@@ -144,6 +144,6 @@ fn print(bytes: &[u8]) -> ExitCode {
 }
 
 fn usage_error(message: &str) -> ExitCode {
-    let advice = "Run 'kv --help' for usage.\n".into();
-    kv_cmdline::end(Voice::Own, Err(Failure::error(message).with_advice(advice)))
+    let usage = "Run 'kv --help' for usage.\n".into();
+    kv_cmdline::end(Voice::Own, Err(Failure::error(message).with_usage(usage)))
 }

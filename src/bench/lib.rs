@@ -146,7 +146,7 @@ fn usage_error(voice: Voice, failure: &Failure) -> ExitCode {
 fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {
     match outcome {
         Err(failure) if voice == Voice::Etcd && failure.exit != Exit::Signal => {
-            kv_cmdline::eprint(&format!("{}{}\n", failure.text(), failure.advice));
+            kv_cmdline::eprint(&format!("{}{}\n", failure.text(), failure.usage));
             ExitCode::FAILURE
         }
         outcome => kv_cmdline::end(voice, outcome),
@@ -192,7 +192,7 @@ fn run(voice: Voice, line: &Line<'_>) -> Result<(), Failure> {
     let outcome = outcome.map_err(|failure| match failure.exit {
         Exit::BadArgs if voice == Voice::Etcd => Failure {
             message: None,
-            advice: format!("{}<nil>", help::usage(&line.path)),
+            usage: format!("{}<nil>", help::usage(&line.path)),
             ..failure
         },
         Exit::BadArgs => Failure {

@@ -254,7 +254,7 @@ pub fn for_cause(cause: Cause) -> Option<String> {
     Some(advice.into())
 }
 
-/// Formats the diagnostics and then the advice as two indented paragraphs.
+/// Formats the hint, the diagnostics and the advice as indented paragraphs.
 pub(crate) fn paragraph(failure: &Failure) -> String {
     let diagnostics = &failure.diagnostics;
     // The cause that the diagnostics have found is more precise than that of the error.
@@ -262,7 +262,7 @@ pub(crate) fn paragraph(failure: &Failure) -> String {
     let advice = advice.or_else(|| for_cause(failure.cause?));
     let advice = diagnostics.fill(&advice.unwrap_or_default());
 
-    let parts = [&diagnostics.text, &advice].into_iter();
+    let parts = [&failure.hint, &diagnostics.text, &advice].into_iter();
     let set_in = parts.filter(|part| !part.is_empty()).map(|part| {
         let lines = part.lines().map(|line| format!("  {line}\n"));
         format!("\n{}", lines.collect::<String>())

@@ -38,11 +38,11 @@ pub fn section(command: &str) -> String {
     }
 }
 
-/// Returns a paragraph with the first example that runs `command`, for an error about its arguments.
+/// Returns a hint with the first example that runs `command`, for an error about its arguments.
 pub fn hint(command: &str) -> String {
     let short = command.replacen("kv ctl ", "kv ", 1);
     let first = of(command)
         .into_iter()
         .find(|line| line.contains(&short) && !line.starts_with('#'));
-    first.map_or(String::new(), |line| format!("\n  For example:  {line}\n"))
+    first.map_or(String::new(), |line| format!("For example:  {line}"))
 }

@@ -50,8 +50,10 @@ pub struct Failure {
     pub exit: Exit,
     /// Printed after `Error: `. `None` if the error has already been printed.
     pub message: Option<String>,
-    /// Printed after the error line, such as the usage for an invalid command line.
-    pub advice: String,
+    /// Printed unchanged after the error line, under every name. It suggests no command for a cluster.
+    pub usage: String,
+    /// What to do about this particular error. Only `kv` prints it.
+    pub hint: String,
     /// Diagnostics about the cause.
     pub diagnostics: Box<Diagnostics>,
     /// The flags with which the suggested commands address the cluster of the failed command.
@@ -81,7 +83,8 @@ impl Failure {
         Failure {
             exit,
             message: None,
-            advice: String::new(),
+            usage: String::new(),
+            hint: String::new(),
             diagnostics: Box::default(),
             connection_flags: String::new(),
             cause: None,
@@ -148,13 +151,15 @@ impl Failure {
         }
     }
 
-    /// Adds a paragraph that only `kv` prints.
+    /// Adds a paragraph that only `kv` prints. Its commands get the connection flags: see [`crate::suggestion`].
     pub fn with_hint(self, hint: &str) -> Failure {
-        self.with_diagnostics(Diagnostics::new(hint))
+        let hint = hint.into();
+        Failure { hint, ..self }
     }
 
-    pub fn with_advice(self, advice: String) -> Failure {
-        Failure { advice, ..self }
+    /// Adds the lines that etcd's tools print after this error, or a pointer to `--help`.
+    pub fn with_usage(self, usage: String) -> Failure {
+        Failure { usage, ..self }
     }
 }
 

@@ -65,7 +65,7 @@ pub fn print_error(voice: Voice, failure: &Failure) {
     };
 
     let addressed = |text: String| suggestion::with_flags(&text, &failure.connection_flags);
-    let mut text = addressed(format!("Error: {message}\n")) + &failure.advice;
+    let mut text = addressed(format!("Error: {message}\n")) + &failure.usage;
     if voice == Voice::Own {
         text.push_str(&addressed(advice::paragraph(failure)));
         text = terminal::escape_controls(&text);

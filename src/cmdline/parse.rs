@@ -243,8 +243,8 @@ pub fn limit_words(
         "too many arguments: `{name}` takes at most {allowed}, but got {}",
         words.len()
     );
-    let advice = format!("\n  If this is one argument, put it in quotes:  '{quoted}'\n");
-    Err(Failure::args(message).with_advice(advice))
+    let hint = format!("If this is one argument, put it in quotes:  '{quoted}'");
+    Err(Failure::args(message).with_hint(&hint))
 }
 
 /// Returns cobra's error for a command that takes exactly one argument.
@@ -257,10 +257,10 @@ pub fn not_one_argument(line: &Line<'_>) -> Failure {
 pub fn usage_error(line: &Line<'_>, message: impl fmt::Display) -> Failure {
     let failure = Failure::from(message.to_string());
     if Voice::of_program(line.path[0]) == Voice::Etcd {
-        return failure.with_advice(format!("{}\n", help::usage(&line.path)));
+        return failure.with_usage(format!("{}\n", help::usage(&line.path)));
     }
     let name = names(&line.path);
-    failure.with_advice(format!("  `{name} --help` shows how it is used.\n"))
+    failure.with_usage(format!("  `{name} --help` shows how it is used.\n"))
 }
 
 /// Builds the usage error for invalid flags. As `kv`, it suggests what the user may have meant.
@@ -282,7 +282,7 @@ fn flag_error(line: &Line<'_>, error: &FlagError) -> Failure {
     };
 
     let mut failure = usage_error(line, error);
-    failure.advice.insert_str(0, &likely.unwrap_or_default());
+    failure.usage.insert_str(0, &likely.unwrap_or_default());
     failure
 }
 
@@ -323,7 +323,7 @@ fn unknown_command(path: &[&Command], word: &OsStr) -> Failure {
         message += &format!("\n\nDid you mean this?\n\t{}\n", likely.join("\n\t"));
     }
 
-    let failure = Failure::error(message).with_advice(format!("Run '{name} --help' for usage.\n"));
+    let failure = Failure::error(message).with_usage(format!("Run '{name} --help' for usage.\n"));
     failure.with_hint(match (&name[..], &word[..]) {
         ("kv ctl" | "kv ctl snapshot", "restore") => {
             "Snapshots are restored without a server:  kv utl snapshot restore FILE --data-dir=NEW"

@@ -166,8 +166,8 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
 
     let root = program(voice);
     let line = parse::parse(&root, &expand_alias(&root, args)).map_err(|failure| {
-        let advice = v2::advice(args).unwrap_or_default() + &failure.advice;
-        failure.with_advice(advice)
+        let usage = v2::advice(args).unwrap_or_default() + &failure.usage;
+        failure.with_usage(usage)
     })?;
 
     let mut outcome = run_command(voice, &line);
@@ -175,7 +175,8 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
         && failure.exit == Exit::BadArgs
         && arguments::are_missing(&line)
     {
-        failure.advice += &examples::hint(&definition::names(&line.path));
+        failure.hint = examples::hint(&definition::names(&line.path));
+        failure.connection_flags = Context::new(voice, &line).connection_flags();
     }
     outcome
 }

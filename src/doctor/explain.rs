@@ -35,10 +35,6 @@ pub async fn explain(failure: Failure, config: Config) -> Failure {
         return failure.with_diagnostics(diagnostics.with_cause(cause.map(Cause::Tls)));
     }
 
-    if !failure.diagnostics.text.is_empty() {
-        return failure;
-    }
-
     // A raised `--command-timeout` shows that this cluster is slow or distant.
     let timeout = TIMEOUT.max(config.request_timeout.unwrap_or_default() / 5);
     let config = Config {

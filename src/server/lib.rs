@@ -110,8 +110,8 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             match voice {
                 Voice::Etcd => kv_cmdline::eprint(&format!("{}\n{}", message.text, flags::USAGE)),
                 Voice::Own => {
-                    let advice = "Run `kv server --help` for a list of flags.\n".into();
-                    kv_cmdline::print_error(voice, &Failure::error(message).with_advice(advice));
+                    let usage = "Run `kv server --help` for a list of flags.\n".into();
+                    kv_cmdline::print_error(voice, &Failure::error(message).with_usage(usage));
                 }
             }
             return ExitCode::from(MISUSED);

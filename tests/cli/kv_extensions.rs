@@ -16,7 +16,11 @@ fn extra_arguments_are_rejected_with_a_suggestion() {
         (r"printf '\nput msg a b\n\n\n' | kv txn", 3, "in quotes"),
         ("kv keys | wc -l", 0, "0\n"),
         ("kv put msg -5", 1, "write -- before it"),
-        ("kv put", 128, "For example:  kv put config/color blue\n"),
+        (
+            "kv put",
+            128,
+            "For example:  kv put config/color blue --endpoints=",
+        ),
         ("kv lock name echo one two three", 0, "one two three\n"),
         (
             "etcdctl put msg hello world && kv get msg",

@@ -339,7 +339,7 @@ impl Error {
             Error::Late => Failure::caused(Some(Cause::Deadline), text),
             Error::Unreachable(reasons) => {
                 let cause = reasons.iter().find_map(|reason| reason.cause);
-                Failure::caused(cause, text).with_advice(numbered(&reasons, "") + "\n")
+                Failure::caused(cause, text).with_usage(numbered(&reasons, "") + "\n")
             }
         };
         Failure::new(Exit::Child(code), failure)

@@ -329,10 +329,10 @@ async fn apply(
         } else {
             "at least "
         };
-        let advice = format!("\n  To continue, and skip the keys that have changed:  {again}\n");
+        let hint = format!("To continue, and skip the keys that have changed:  {again}");
         let total = counted(total, "key");
         let context = format!("undo stopped after {certain}{done} of {total}");
-        Failure::from(error).context(context).with_advice(advice)
+        Failure::from(error).context(context).with_hint(&hint)
     })
 }
 
