@@ -15,6 +15,10 @@ use super::{Error, Result, codec, format_time, segment};
 /// The version of the archive's format.
 const FORMAT: u64 = 1;
 
+/// Without the times of its changes, a history counts as empty if it begins with at most a tenth of the earlier
+/// revisions. A restore rarely goes back that far, and a wrong guess only keeps a chain and asks for a choice.
+const EMPTY_REVISION_RATIO: i64 = 10;
+
 pub(super) const STARTED: &str = "started";
 pub(super) const BASE: &str = "base";
 pub(super) const MANIFEST: &str = "chain.json";
@@ -79,6 +83,9 @@ pub(super) struct Manifest {
     /// Of the stored base.
     pub(super) sha256: String,
     pub(super) key_id: Option<String>,
+    /// The time of the oldest change in the base, or of the base if it has none. etcd records no times.
+    #[serde(default)]
+    pub(super) oldest_change_ms: Option<i64>,
 }
 
 /// Returns the manifest of the chain `id`, and its checksum.
@@ -101,6 +108,9 @@ pub(super) struct Test {
     /// How many segments the chain had, and its last revision. They reveal a later loss of the last segments.
     pub(super) segments: usize,
     pub(super) revision: i64,
+    /// The number of keys at that revision.
+    #[serde(default)]
+    pub(super) keys: Option<u64>,
     /// The chain whose base was compared.
     pub(super) compared_with: Option<String>,
     pub(super) error: Option<String>,
@@ -187,6 +197,17 @@ impl Chain {
         let is_complete =
             matches!(point, Point::Revision(_)) || ends.any(|end| end.compare(point).is_ge());
         is_complete && self.manifest.base.compare(point).is_le() && self.end.compare(point).is_ge()
+    }
+
+    /// Returns true if the base was written from scratch after the chain `earlier` had ended. It need not be empty:
+    /// clients may be faster than the archiver.
+    fn has_nothing_of(&self, earlier: &Chain) -> bool {
+        let revision = self.manifest.base.revision;
+        match self.manifest.oldest_change_ms {
+            _ if revision == 1 => true,
+            Some(time_ms) => time_ms > earlier.end.time_ms,
+            None => revision <= earlier.newest / EMPTY_REVISION_RATIO,
+        }
     }
 
     /// Returns what is known to be wrong with this chain.
@@ -320,6 +341,53 @@ impl Catalog {
             }
         }
         histories
+    }
+
+    /// Returns the chains of `history`, the oldest first.
+    pub(super) fn chains_of(&self, history: History) -> impl Iterator<Item = &Chain> {
+        let chains = self.chains.iter();
+        chains.filter(move |chain| chain.manifest.history == history)
+    }
+
+    /// Returns the chain that ends last in `history`.
+    pub(super) fn end_of(&self, history: History) -> &Chain {
+        let last = self.chains_of(history).max_by_key(|chain| chain.end);
+        last.expect("a history has a chain")
+    }
+
+    /// Returns the newest history if it began empty, and each such history directly before it. The newest is first.
+    ///
+    /// After the loss of all disks, members can found an empty cluster with their old flags. The archiver follows it,
+    /// although only the history before it has the data. A restore or a recovery continues that data instead.
+    pub(super) fn empty_starts(&self) -> Vec<EmptyStart<'_>> {
+        let histories = self.histories();
+        let starts = histories.windows(2).rev().map_while(|pair| {
+            let first = self.chains_of(pair[1]).next()?;
+            let before = self.end_of(pair[0]);
+            first
+                .has_nothing_of(before)
+                .then_some(EmptyStart { first, before })
+        });
+        // Revision 1 is that of a cluster without any write.
+        starts.filter(|start| start.before.newest > 1).collect()
+    }
+}
+
+/// A history that began without the data of the one before it.
+pub(super) struct EmptyStart<'a> {
+    /// Its first chain.
+    pub(super) first: &'a Chain,
+    /// The last chain of the history before it.
+    pub(super) before: &'a Chain,
+}
+
+impl fmt::Display for EmptyStart<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the history {} began empty, without the data that {} had at {}",
+            self.first.manifest.history, self.before.manifest.history, self.before.end
+        )
     }
 }
 

@@ -148,6 +148,11 @@ impl<'a> Replayer<'a> {
         saved.await
     }
 
+    pub(super) async fn keys(&self) -> u64 {
+        self.with(|state| state.replay.machine().store.live_keys())
+            .await
+    }
+
     pub(super) async fn is_auth_enabled(&self) -> bool {
         self.with(|state| state.replay.machine().auth.is_enabled())
             .await

@@ -11,9 +11,9 @@ use kv_state::machine::founding::unused_revision;
 use kv_text::quote_for_shell;
 use serde_json::json;
 
-use super::catalog::{Catalog, Chain, History, Moment, start_of};
+use super::catalog::{Catalog, Chain, EmptyStart, History, Moment, start_of};
 use super::replay::Replayer;
-use super::{Archive, Error, Location, Result, now_ms, status};
+use super::{Archive, Error, Location, Result, format_time, now_ms, status};
 
 /// Write a snapshot of the latest or of an earlier moment
 ///
@@ -32,7 +32,7 @@ pub(super) struct Restore {
     #[arg(long, value_name = "WHEN")]
     to: Option<String>,
 
-    /// Use this chain; needed if several histories have that moment
+    /// Use this chain; needed if several histories have that moment, or if the newest began empty
     #[arg(long, value_name = "ID")]
     chain: Option<String>,
 
@@ -43,6 +43,7 @@ pub(super) struct Restore {
 
 impl Restore {
     pub(super) async fn run(self, reporter: Reporter) -> std::result::Result<(), Failure> {
+        let command = self.command_without_moment();
         let to = self
             .to
             .map(|text| Point::parse(&text, &history::now()))
@@ -51,6 +52,7 @@ impl Restore {
             to: to.map_err(|reason| Failure::args(format!("invalid --to: {reason}")))?,
             chain: self.chain.as_deref(),
             is_for_etcd: self.format.map(|format| format == "etcd"),
+            command: &command,
         };
 
         let Restored {
@@ -59,7 +61,14 @@ impl Restore {
             is_for_etcd,
             bump,
             base_without_auth,
+            other_histories,
         } = restore(&self.location.open()?, &request, &self.file).await?;
+
+        if !other_histories.is_empty() {
+            kv_cmdline::remark(format_args!(
+                "The archive also has other histories. To restore one, pass its --chain and another file name.{other_histories}"
+            ));
+        }
 
         // The archive does not show whether authentication was enabled after the base, so always warn.
         if let Some(base) = base_without_auth {
@@ -86,6 +95,20 @@ impl Restore {
         );
         reporter.result(text, json)
     }
+
+    /// Returns this command, without `--to` and `--chain`.
+    fn command_without_moment(&self) -> String {
+        let quote = |path: &Path| quote_for_shell(&path.to_string_lossy());
+        let url = quote_for_shell(&self.location.url);
+        let mut command = format!("kv archive restore {url} {}", quote(&self.file));
+        if let Some(path) = &self.location.key_file {
+            command += &format!(" --key-file={}", quote(path));
+        }
+        if let Some(format) = &self.format {
+            command += &format!(" --format={format}");
+        }
+        command
+    }
 }
 
 #[derive(Default)]
@@ -94,6 +117,8 @@ pub(super) struct Request<'a> {
     pub(super) to: Option<Point>,
     pub(super) chain: Option<&'a str>,
     pub(super) is_for_etcd: Option<bool>,
+    /// The command to suggest with a `--chain`.
+    pub(super) command: &'a str,
 }
 
 pub(super) struct Restored {
@@ -104,6 +129,8 @@ pub(super) struct Restored {
     pub(super) bump: i64,
     /// The moment from which the users come, if authentication was off then.
     pub(super) base_without_auth: Option<Moment>,
+    /// Lines about the histories that were not restored.
+    pub(super) other_histories: String,
 }
 
 /// Writes the snapshot `file`.
@@ -114,7 +141,29 @@ pub(super) async fn restore(
 ) -> Result<Restored> {
     let scratch = Scratch::beside(file)?;
     let catalog = Catalog::read(&archive.bucket).await?;
+    if let Some(reason) = need_for_a_choice(&catalog, request) {
+        let mut text = format!("{reason}; choose a chain with --chain");
+        for (chain, summary) in summaries(archive, &catalog, None, file).await {
+            let command = request.command;
+            text += &format!(
+                "\n{summary}\n  To restore its end:  {command} --chain={}",
+                chain.id
+            );
+        }
+        if request.to.is_some() {
+            text += &format!(
+                "\nThe chains for --to:\n{}",
+                status::periods(&catalog).trim_end()
+            );
+        }
+        return Err(Error::Failed(text));
+    }
+
     let (chain, point) = choose(&catalog, request)?;
+    let others = summaries(archive, &catalog, Some(chain.manifest.history), file).await;
+    let line = |(other, summary): &(&Chain, String)| format!("\n{summary}:  --chain={}", other.id);
+    let other_histories = others.iter().map(line).collect();
+
     let explain = |error, intact| match error {
         Error::Damaged(reason) => Error::Damaged(reason + &nearest(&catalog, chain, intact, point)),
         other => other,
@@ -142,7 +191,98 @@ pub(super) async fn restore(
         is_for_etcd,
         bump,
         base_without_auth: (!has_auth).then_some(chain.manifest.base),
+        other_histories,
     })
+}
+
+/// Returns why the request must name a chain, if the archive has several histories.
+fn need_for_a_choice(catalog: &Catalog, request: &Request<'_>) -> Option<String> {
+    if request.chain.is_some() {
+        return None;
+    }
+
+    let histories = histories_at(catalog, request.to);
+    let starts = catalog.empty_starts();
+    let is_asked = |start: &&EmptyStart<'_>| histories.contains(&start.first.manifest.history);
+    match starts.iter().find(is_asked) {
+        Some(start) => Some(start.to_string()),
+        None => (histories.len() > 1).then(|| {
+            "several histories have that point, because the cluster was restored or replaced".into()
+        }),
+    }
+}
+
+/// Returns the histories that have the point `to`.
+fn histories_at(catalog: &Catalog, to: Option<Point>) -> Vec<History> {
+    let mut histories = catalog.histories();
+    histories.retain(|history| {
+        let mut chains = catalog.chains_of(*history);
+        chains.any(|chain| has_point(catalog, chain, to))
+    });
+    histories
+}
+
+/// Without a point, returns true if `chain` had not ended when the last chain began.
+fn has_point(catalog: &Catalog, chain: &Chain, to: Option<Point>) -> bool {
+    match (to, catalog.chains.last()) {
+        (Some(point), _) => chain.covers(point),
+        (None, last) => last.is_some_and(|last| chain.end.time_ms >= last.manifest.base.time_ms),
+    }
+}
+
+/// Returns the last chain of each history except `restored`, and a line with its times and its number of keys. The
+/// newest is first, but those that began empty are last.
+async fn summaries<'a>(
+    archive: &Archive,
+    catalog: &'a Catalog,
+    restored: Option<History>,
+    file: &Path,
+) -> Vec<(&'a Chain, String)> {
+    let starts = catalog.empty_starts();
+    let began_empty = |history| {
+        starts
+            .iter()
+            .any(|start| start.first.manifest.history == history)
+    };
+    let mut histories = catalog.histories();
+    histories.retain(|history| Some(*history) != restored);
+    histories.reverse();
+    histories.sort_by_key(|history| began_empty(*history));
+
+    let mut summaries = Vec::new();
+    for history in histories {
+        let last = catalog.end_of(history);
+        let first = catalog.chains_of(history).next().unwrap_or(last);
+        let keys = match count_keys(archive, last, file).await {
+            Ok(keys) => kv_text::counted(keys as usize, "key"),
+            Err(error) => format!("an unknown number of keys ({error})"),
+        };
+        let since = format_time(first.manifest.base.time_ms);
+        let began = if began_empty(history) {
+            "began empty at"
+        } else {
+            "is archived from"
+        };
+        let summary = format!(
+            "History {history} {began} {since}, and ends with {keys} in {}",
+            last.end
+        );
+        summaries.push((last, summary));
+    }
+    summaries
+}
+
+/// Returns the number of keys at the end of `chain`. Replays it beside `file`, unless a test has counted them.
+async fn count_keys(archive: &Archive, chain: &Chain, file: &Path) -> Result<u64> {
+    let test = chain.test.as_ref();
+    let test = test.filter(|test| test.revision == chain.end.revision);
+    if let Some(keys) = test.and_then(|test| test.keys) {
+        return Ok(keys);
+    }
+
+    let mut replayer = Replayer::load(archive, chain, Scratch::beside(file)?).await?;
+    replayer.advance(Point::Revision(i64::MAX)).await?;
+    Ok(replayer.keys().await)
 }
 
 /// Returns the chain with the shortest way to the requested point, and that point.
@@ -195,28 +335,14 @@ fn choose<'a>(catalog: &'a Catalog, request: &Request<'_>) -> Result<(&'a Chain,
     )))
 }
 
-/// Returns the history that has the point `to`, if any. Fails with the reason if another one has it too, or may have it.
+/// Returns the history that has the point `to`, if any. Fails with the reason if a broken chain may have it too.
 fn only_history(
     catalog: &Catalog,
     to: Option<Point>,
 ) -> std::result::Result<Option<History>, &str> {
-    let mut candidates = catalog
-        .chains
-        .iter()
-        .filter(|chain| match (to, catalog.chains.last()) {
-            (Some(point), _) => chain.covers(point),
-            (None, last) => {
-                last.is_some_and(|last| chain.end.time_ms >= last.manifest.base.time_ms)
-            }
-        });
-
-    let last = candidates.next_back();
+    let mut chains = catalog.chains.iter();
+    let last = chains.rfind(|chain| has_point(catalog, chain, to));
     let history = last.map(|chain| chain.manifest.history);
-    if candidates.any(|other| Some(other.manifest.history) != history) {
-        return Err(
-            "several histories have that point, because the cluster was restored or replaced",
-        );
-    }
 
     // Of a broken chain, only the time in its ID is known. A later chain has replaced it.
     let is_replaced = |id: &str| last.is_some_and(|last| start_of(&last.id) > start_of(id));

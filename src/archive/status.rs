@@ -5,11 +5,11 @@ use std::time::Duration;
 use clap::Args;
 use kv_cmdline::{Exit, Failure};
 use kv_online::Context;
-use kv_text::format_duration;
+use kv_text::{format_duration, quote_for_shell};
 use serde_json::{Value, json};
 
 use super::bucket::Bucket;
-use super::catalog::{Catalog, Chain, EMPTY, Moment};
+use super::catalog::{Catalog, Chain, EMPTY, EmptyStart, Moment};
 use super::{age, format_time, parse_duration};
 
 /// Show what can be restored, and the last test restore
@@ -48,9 +48,11 @@ impl Status {
         let lines = problems
             .iter()
             .map(|problem| format!("\nProblem: {problem}"));
+        let warnings = warnings(&catalog, &self.url);
+        let lines = lines.chain(warnings.iter().map(|text| format!("\nWarning: {text}")));
         let text = format!("{}{summary}{}", periods(&catalog), String::from_iter(lines));
         let chains = Value::from_iter(catalog.chains.iter().map(to_json));
-        let json = json!({"summary": summary, "problems": problems, "chains": chains});
+        let json = json!({"summary": summary, "problems": problems, "warnings": warnings, "chains": chains});
         context.reporter().result(text, json)?;
 
         if problems.is_empty() {
@@ -67,11 +69,7 @@ pub(super) fn periods(catalog: &Catalog) -> String {
     for history in catalog.histories() {
         text += &format!("History {history}\n");
         let mut covered: Option<Moment> = None;
-        for chain in catalog
-            .chains
-            .iter()
-            .filter(|chain| chain.manifest.history == history)
-        {
+        for chain in catalog.chains_of(history) {
             let (start, end) = (chain.manifest.base, chain.end);
             if let Some(last) = covered.filter(|last| last.time_ms < start.time_ms) {
                 text += &format!("  gap from {last} to {start}\n");
@@ -119,9 +117,23 @@ pub(super) fn problems(catalog: &Catalog, max_age: Duration) -> Vec<String> {
         }),
     };
     let damaged = catalog.damage().map(|reason| {
-        format!("{reason}; restart the archiver for a new chain, and delete the damaged one")
+        format!("{reason}; restart the archiver for a new chain, and move the damaged one out of the archive")
     });
     stale.into_iter().chain(damaged).collect()
+}
+
+/// Describes each history that began empty, and how to go on.
+fn warnings(catalog: &Catalog, url: &str) -> Vec<String> {
+    let warning = |start: &EmptyStart<'_>| {
+        format!(
+            "{start}.\n\
+             To get that data back:  kv archive restore {} before.db --chain={}\n\
+             If it is no longer needed, move the folders of its chains out of the archive.",
+            quote_for_shell(url),
+            start.before.id
+        )
+    };
+    catalog.empty_starts().iter().map(warning).collect()
 }
 
 fn to_json(chain: &Chain) -> Value {

@@ -127,6 +127,14 @@ impl Fixture {
         }
     }
 
+    /// Lets the changes and the bases of later chains happen `ms` milliseconds later.
+    fn delay(&mut self, ms: i64) {
+        self.download_ms += ms;
+        for entry in &mut self.model.entries {
+            entry.origin.wall_time_ms += ms;
+        }
+    }
+
     /// Writes a chain with its base at the revision `base`, and returns its ID.
     async fn chain(&self, base: i64, last: i64) -> String {
         let plan = Plan {
@@ -312,7 +320,7 @@ async fn chain_is_needed_only_if_several_histories_have_the_point() {
     let mut fixture = Fixture::new(None);
     let first = fixture.chain(3, 10).await;
     fixture.forks = 1;
-    let second = fixture.chain(1, 5).await;
+    let second = fixture.chain(2, 5).await;
     assert_has(&fixture.restore(to(4)).await.unwrap_err(), &["--chain"]);
     assert_eq!(fixture.restore(to(2)).await, Ok(2));
     assert_eq!(fixture.restore(at(time_ms(8))).await, Ok(8));
@@ -444,6 +452,52 @@ async fn retention_needs_a_later_tested_chain_of_any_history() {
     verify::delete(&fixture.archive.bucket, &old).await.unwrap();
     assert!(!fixture.dir.join("archive").join(old).exists());
     assert_eq!(fixture.catalog().await.chains.len(), 1);
+}
+
+#[tokio::test]
+async fn history_before_an_empty_one_is_kept_until_it_is_restored() {
+    for is_etcd in [false, true] {
+        let mut fixture = Fixture {
+            is_etcd,
+            ..Fixture::new(None)
+        };
+        let oldest = fixture.chain(1, 12).await;
+        let last = fixture.chain(10, 22).await;
+
+        // The cluster is founded again twice. A client writes before the archiver has connected.
+        let mut empty = Vec::new();
+        for (base, end) in [(2, 30), (1, 5)] {
+            fixture.forks += 1;
+            fixture.delay(100_000);
+            empty.push(fixture.chain(base, end).await);
+        }
+        fixture.chain(5, 8).await;
+        fixture.test_chains().await;
+        assert_eq!(verify::expired(&fixture.catalog().await, DAY), [&oldest]);
+
+        let keys = format!("ends with {} keys", fixture.model.states[&22].len());
+        for request in [Request::default(), to(25)] {
+            let error = fixture.restore(request).await.unwrap_err();
+            assert_has(&error, &["began empty", &keys]);
+            let offered = error.lines().find(|line| line.contains("To restore"));
+            assert_has(offered.unwrap(), &[&last]);
+        }
+
+        // A restore of the first history.
+        fixture.forks += 1;
+        fixture.model = Model::new(1);
+        fixture.download_ms = 300_000;
+        fixture.chain(22, 23).await;
+        fixture.test_chains().await;
+        let catalog = fixture.catalog().await;
+        let expired = verify::expired(&catalog, DAY);
+        assert!(
+            empty
+                .iter()
+                .chain([&last])
+                .all(|id| expired.contains(&&id[..]))
+        );
+    }
 }
 
 #[tokio::test]

@@ -51,7 +51,7 @@ pub(super) async fn verify(
     for chain in catalog.select(id)? {
         let next = comparable(archive, &catalog, chain);
         match test(archive, chain, next).await {
-            Ok(compared) => {
+            Ok((compared, _)) => {
                 let revision = chain.end.revision;
                 let equal_to = compared.map(|next| &next.id);
                 let mut text = format!("{}: restorable up to revision {revision}", chain.id);
@@ -83,12 +83,13 @@ fn comparable<'a>(archive: &Archive, catalog: &'a Catalog, chain: &'a Chain) -> 
     readable.find(|next| chain.covers(Point::Revision(next.manifest.base.revision)))
 }
 
-/// Replays all of `chain`, and compares it with the base of `next` on the way. Returns `next` if it was compared.
+/// Replays all of `chain`, and compares it with the base of `next` on the way. Returns `next` if it was compared,
+/// and the number of keys at the end.
 async fn test<'a>(
     archive: &Archive,
     chain: &Chain,
     mut next: Option<&'a Chain>,
-) -> Result<Option<&'a Chain>> {
+) -> Result<(Option<&'a Chain>, u64)> {
     if let Some(damage) = &chain.damage {
         return Err(Error::Damaged(damage.clone()));
     }
@@ -106,7 +107,7 @@ async fn test<'a>(
     }
 
     replayer.advance(Point::Revision(i64::MAX)).await?;
-    Ok(next)
+    Ok((next, replayer.keys().await))
 }
 
 /// Returns the chains that have changed since their last test, or that can now be compared.
@@ -128,15 +129,17 @@ pub(super) async fn test_and_record(
     chain: &Chain,
 ) -> Result<Option<String>> {
     let next = comparable(archive, catalog, chain);
-    let (compared, error) = match test(archive, chain, next).await {
-        Err(Error::Damaged(reason)) => (next, Some(reason)),
-        tested => (tested?, None),
+    let (compared, keys, error) = match test(archive, chain, next).await {
+        Ok((compared, keys)) => (compared, Some(keys), None),
+        Err(Error::Damaged(reason)) => (next, None, Some(reason)),
+        Err(error) => return Err(error),
     };
 
     let result = Test {
         time_ms: now_ms(),
         segments: chain.segments.len(),
         revision: chain.end.revision,
+        keys,
         compared_with: compared.map(|next| next.id.clone()),
         error,
     };
@@ -166,7 +169,7 @@ pub(super) fn expired(catalog: &Catalog, keep: Duration) -> Vec<&str> {
             has_just_passed && began_later && !is_behind
         };
         let is_old = !keep.is_zero() && age(chain.end.time_ms) > keep;
-        is_old && catalog.chains.iter().any(replaces)
+        is_old && catalog.chains.iter().any(replaces) && !is_kept_for_a_choice(catalog, chain)
     };
     let chains = catalog
         .chains
@@ -180,6 +183,17 @@ pub(super) fn expired(catalog: &Catalog, keep: Duration) -> Vec<&str> {
         .iter()
         .filter(|(_, changed_ms)| age(*changed_ms) > DAY);
     chains.chain(remnants.map(|(id, _)| &id[..])).collect()
+}
+
+/// Returns true if `chain` must outlast `--keep`, because a history began empty. The last tested chain before that
+/// history has the only copy of the data, with any later ones. The history's first chain shows that it began empty.
+fn is_kept_for_a_choice(catalog: &Catalog, chain: &Chain) -> bool {
+    let history = chain.manifest.history;
+    let mut others = catalog.chains_of(history);
+    let is_superseded = others.any(|other| other.has_passed() && other.end > chain.end);
+    catalog.empty_starts().iter().any(|start| {
+        start.first.id == chain.id || (start.before.manifest.history == history && !is_superseded)
+    })
 }
 
 /// Deletes a chain. If that is interrupted, the rest is a remnant, and not a damaged chain.

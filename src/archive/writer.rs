@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use indicatif::ProgressBar;
+use kv_base::tables::{self, Batch, Table};
 use kv_cmdline::{Failure, Voice, progress};
 use kv_offline::database::Database;
 use kv_runtime::blocking::blocking;
+use kv_state::mvcc::record::Record;
 use prost::Message;
 
 use super::bucket::Bucket;
@@ -49,7 +51,13 @@ impl Base {
         let database = Database::open(snapshot, Duration::ZERO).map_err(invalid)?;
         database.check_digest().map_err(invalid)?;
         // Only the file knows its revision: the cluster has changed since any earlier call.
-        let status = database.status(&ProgressBar::hidden()).map_err(invalid)?;
+        let mut oldest = None;
+        let status = database.read::<Error>(&ProgressBar::hidden(), &mut |batch| {
+            oldest = oldest.take().or_else(|| first_change(batch));
+            Ok(())
+        });
+        let status = status.map_err(|error| invalid(error.into()))?;
+        let has_times = !matches!(database, Database::Etcd(_));
 
         let file = snapshot.with_extension("packed");
         let mut out = BufWriter::new(File::create(&file)?);
@@ -75,6 +83,7 @@ impl Base {
             base,
             sha256: codec::sha256(File::open(&file)?)?,
             key_id: plan.key.as_ref().map(Key::id),
+            oldest_change_ms: has_times.then(|| oldest.map_or(time_ms, |record| record.time_ms())),
         };
         Ok(Base {
             plan,
@@ -105,6 +114,18 @@ impl Base {
             segments: 0,
         })
     }
+}
+
+/// Returns the first change of a key in a part of a snapshot. A snapshot has them in the order of their revisions.
+fn first_change(batch: Batch) -> Option<Record> {
+    batch.writes.into_iter().find_map(|write| match write {
+        tables::Write::Put {
+            table: Table::Revisions,
+            key,
+            value,
+        } => Record::parse(&key, value).ok(),
+        _ => None,
+    })
 }
 
 /// The end of a chain whose base is stored.

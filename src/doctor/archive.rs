@@ -16,7 +16,17 @@ const POLL: Duration = Duration::from_secs(2);
 /// Returns a note if the archive at `url` has all revisions of `cluster` and has passed its tests, and else a risk.
 pub async fn examine_archive(url: &str, cluster: &Cluster, config: &Config) -> Finding {
     let (level, problem, evidence) = match compare(url, cluster, config).await {
-        Ok(summary) => (Level::Note, "The archive is up to date.", summary),
+        Ok(status) => match lines(&status, "warnings") {
+            warnings if warnings.is_empty() => {
+                let summary = status["summary"].as_str().unwrap_or_default();
+                (Level::Note, "The archive is up to date.", summary.into())
+            }
+            warnings => (
+                Level::Risk,
+                "The cluster began empty, and only the archive has the earlier data.",
+                warnings.join("\n"),
+            ),
+        },
         Err(problems) => (
             Level::Risk,
             "A restore from the archive may fail, or lose writes.",
@@ -34,14 +44,15 @@ pub async fn examine_archive(url: &str, cluster: &Cluster, config: &Config) -> F
     }
 }
 
-/// Returns the summary of the archive once it has the revision of `cluster`, or else its problems.
-async fn compare(url: &str, cluster: &Cluster, config: &Config) -> Result<String, String> {
+/// Returns the status of the archive once it has the revision of `cluster`, or else its problems.
+async fn compare(url: &str, cluster: &Cluster, config: &Config) -> Result<Value, String> {
     let start = Instant::now();
     let wanted = cluster.revision();
     loop {
         let status = status(url).await?;
         let summary = status["summary"].as_str().unwrap_or_default();
-        let problem = |text: &str| Err(format!("{text}\n{summary}"));
+        let warnings = lines(&status, "warnings");
+        let problem = |text: &str| Err([&[text, summary], &warnings[..]].concat().join("\n"));
 
         let Some(history) = history(cluster) else {
             return problem(
@@ -66,7 +77,7 @@ async fn compare(url: &str, cluster: &Cluster, config: &Config) -> Result<String
                 ));
             }
             Some(end) if end == wanted || end <= Cluster::fetch_status(config).await.revision() => {
-                return Ok(summary.into());
+                return Ok(status);
             }
             _ => {
                 return problem(
@@ -102,9 +113,14 @@ async fn status(url: &str) -> Result<Value, String> {
     let unread = |_| String::from_utf8_lossy(&output.stderr).trim().to_string();
     let status: Value = serde_json::from_slice(&output.stdout).map_err(unread)?;
 
-    let problems = status["problems"].as_array().into_iter().flatten();
-    match Vec::from_iter(problems.filter_map(Value::as_str)) {
+    match lines(&status, "problems") {
         problems if problems.is_empty() => Ok(status),
-        problems => Err(problems.join("\n")),
+        problems => Err([problems, lines(&status, "warnings")].concat().join("\n")),
     }
+}
+
+/// Returns the texts in a list of the status.
+fn lines<'a>(status: &'a Value, list: &str) -> Vec<&'a str> {
+    let texts = status[list].as_array().into_iter().flatten();
+    texts.filter_map(Value::as_str).collect()
 }

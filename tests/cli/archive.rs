@@ -5,6 +5,7 @@ use std::process::Command;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmRequest, AlarmType};
 
+use super::guides::{LONG_TIMEOUTS, run_page};
 use crate::harness::client::connect;
 use crate::harness::cluster::{put, restore};
 use crate::harness::process::Process;
@@ -126,4 +127,35 @@ fn doctor_compares_the_archive_and_no_restore_reuses_a_revision() {
         assert!(revision > std::mem::replace(&mut seen, revision));
     }
     cluster.check(&[(doctor, 0, "another cluster")]);
+}
+
+#[test]
+#[ignore = "full set: needs user namespaces"]
+fn restore_after_an_empty_start_asks_and_offers_the_data_first() {
+    // The new cluster has more revisions and keys than the old one before the archiver sees it.
+    let page = r#"
+    $ fill() { for n in $(seq $2); do kv put $1/$n x >/dev/null; done; }
+    $ archive() {
+    >     kv archive run backups --interval=100ms --keep=1ms 2>archive.log &
+    >     until kv archive status backups 2>&1 | grep -A2 ': tested' | grep -q "to   revision $1"; do sleep 0.1; done
+    > }
+    $ stop() { kill $(jobs -p); wait; }
+    $ kv server 2>server.log & fill old 3; archive '4 '; stop
+    $ rm -r default.etcd; kv server 2>server.log & fill new 5; archive '6 '
+    $ kv doctor --archive=backups | grep ^risk.*empty
+    risk: The cluster began empty, and only the archive has the earlier data.
+    $ stop; kv archive restore backups x.db 2>asked || grep History asked
+    History … is archived from …, and ends with 3 keys in revision 4 at …
+    History … began empty at …, and ends with 5 keys in revision 6 at …
+    $ $(grep -m1 -o 'kv archive restore .*' asked) >restored 2>named; grep History named
+    History … began empty at …, and ends with 5 keys in revision 6 at …
+    $ mv default.etcd empty.etcd; $(grep -o 'kv utl snapshot restore .*' restored) >/dev/null 2>&1
+    $ kv server 2>server.log & kv get --prefix '' --keys-only
+    old/1
+    old/2
+    old/3
+    $ archive '[0-9]\{10\}'; until [ $(ls backups | wc -l) = 1 ]; do sleep 0.1; done
+    $ kv doctor --archive=backups | grep 'The archive'
+    note: The archive is up to date."#;
+    run_page(page, LONG_TIMEOUTS);
 }

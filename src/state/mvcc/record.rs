@@ -56,6 +56,11 @@ impl Record {
         parse_value(at, value).ok_or_else(|| damaged(at, "the record does not decode"))
     }
 
+    /// Returns the time of the change in milliseconds, or 0 if it was imported without one.
+    pub fn time_ms(&self) -> i64 {
+        origin::decode(&self.origin).map_or(0, |origin| origin.wall_time_ms)
+    }
+
     /// Returns true if this revision deleted the key. A put always has a version.
     pub fn is_tombstone(&self) -> bool {
         self.kv.version == 0
