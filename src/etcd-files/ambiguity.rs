@@ -62,8 +62,8 @@ pub fn check(directory: &EtcdDirectory, is_running: bool) -> Result<()> {
         doubt.map_or(Ok(()), |reason| {
             Err(Fault::CannotImport(reason!(
                 "cannot replay entry {} of etcd's log: {reason}. Start etcd on all members, write any key, and stop the \
-                 clients before etcd. If a majority already runs kv, start this member with empty directories and \
-                 --initial-cluster-state=existing instead",
+                 clients before etcd. If a majority already runs kv, move the directories of this member away instead, \
+                 and start it with --initial-cluster-state=existing",
                 position.index
             )))
         })

@@ -168,8 +168,8 @@ impl EtcdDirectory {
         }
         if self.log.last_index == 0 {
             return Err(Fault::CannotImport(reason!(
-                "member {own:x} has not received any data from its etcd cluster yet; start it with empty directories \
-                 and --initial-cluster-state=existing"
+                "member {own:x} has not received any data from its etcd cluster yet; move its directories away, \
+                 and start it with --initial-cluster-state=existing"
             )));
         }
         Ok(())

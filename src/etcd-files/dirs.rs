@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf, absolute};
 
 use kv_base::Fault;
 use kv_base::tables::Result;
+use kv_raft::Imported;
 use kv_runtime::os;
 use kv_storage::disk;
 use kv_storage::disk::{Disk, RealDisk};
@@ -101,8 +102,9 @@ impl Dirs {
 
         if outdated.is_dir() {
             info!(
-                "etcd's files are outdated, and etcd no longer starts on this data directory. To delete them: {}",
-                self.removal(OUTDATED_DIR)
+                "etcd's files are outdated, and etcd no longer starts on this data directory. They have the only \
+                 copy of any keys of the v2 API. To delete them: {}",
+                self.removal()
             );
         }
         RealDisk.sync_dir(&self.data)
@@ -201,28 +203,50 @@ impl Dirs {
         self.wal.clone().unwrap_or_else(|| self.data.join(WAL_DIR))
     }
 
-    /// The shell command that deletes etcd's files, which are in the directory `name`.
-    fn removal(&self, name: &str) -> String {
-        let wal = self.own().wal.and(self.wal.as_ref());
-        let wal = wal.map(|wal| format!(" {}/0*.wal", quote(wal)));
-        let member = self.data.join(name);
-        format!("rm -r {}{}", quote(&member), wal.unwrap_or_default())
+    /// The pattern for the files of etcd's log, if they are outside of its directory `member`.
+    fn separate_etcd_log(&self) -> Option<String> {
+        let wal = self.own().wal.and(self.wal.as_ref())?;
+        Some(format!("{}/0*.wal", quote(wal)))
     }
 
-    /// The shell command that deletes kv's files, so that the next start imports again.
+    /// The shell command that deletes etcd's outdated files.
+    fn removal(&self) -> String {
+        let log = self.separate_etcd_log().map(|log| format!(" {log}"));
+        let outdated = quote(&self.data.join(OUTDATED_DIR));
+        format!("rm -r {outdated}{}", log.unwrap_or_default())
+    }
+
+    /// The shell command that moves etcd's files aside, so that the next start continues with kv's.
+    fn keep_own(&self) -> String {
+        let member = self.data.join(MEMBER);
+        let mut steps = vec![move_aside(&member), format!("touch {}", quote(&member))];
+        if let Some(log) = self.separate_etcd_log() {
+            let dir = quote(&unused_name(&self.etcd_wal().join("etcd")));
+            steps.push(format!("mkdir {dir} && mv {log} {dir}"));
+        }
+        steps.join(" && ")
+    }
+
+    /// The shell command that moves kv's files aside, so that the next start imports again.
     fn undo(&self) -> String {
         let own = self.own();
-        let paths = [own.data, self.data.join(OUTER_MARKER)]
-            .into_iter()
-            .chain(own.wal);
-        let paths = Vec::from_iter(paths.map(|path| quote(&path))).join(" ");
+        let paths = [own.data, self.data.join(OUTER_MARKER)];
+        let mut steps = Vec::from_iter(paths.iter().chain(&own.wal).map(|path| move_aside(path)));
 
-        let [member, outdated] = [MEMBER, OUTDATED_DIR].map(|name| quote(&self.data.join(name)));
-        if self.data.join(MEMBER).is_dir() {
-            format!("rm -rf {paths}")
-        } else {
-            format!("rm -rf {paths} {member} && mv {outdated} {member}")
+        let [member, outdated] = [MEMBER, OUTDATED_DIR].map(|name| self.data.join(name));
+        if !member.is_dir() {
+            steps.push(move_aside(&member));
+            steps.push(format!("mv {} {}", quote(&outdated), quote(&member)));
         }
+        steps.join(" && ")
+    }
+
+    /// Returns true if kv's files certainly have nothing but the import.
+    fn has_had_no_leader(&self) -> bool {
+        let own = self.own();
+        // A snapshot that was restored there has no marker.
+        own.data.join(MARKER).exists()
+            && Imported::has_only_etcds_entries(&own.data, own.wal.as_deref())
     }
 
     /// After an import, fails if etcd runs on its old files, or has added to them.
@@ -245,8 +269,9 @@ impl Dirs {
         let imported = self.marker()?;
         let data = self.data.display();
         let undo = self.undo();
-        let removal = self.removal(MEMBER);
-        let change = match wal::read::fingerprint(&self.etcd_wal()) {
+        let keep_own = self.keep_own();
+        let fingerprint = wal::read::fingerprint(&self.etcd_wal());
+        let change = match &fingerprint {
             Ok(None) => return Ok(()),
             Ok(Some(found)) if found == imported.trim() => return Ok(()),
             Ok(Some(_)) => format!("etcd has run on {data} since kv imported it"),
@@ -257,13 +282,19 @@ impl Dirs {
 
         if self.has_lost_data()? {
             return Err(Fault::Diverged(format!(
-                "{change}, and kv's data is missing. If other members run kv, start this one with empty directories \
-                 and --initial-cluster-state=existing. To import etcd's data again, on all members: {undo}"
+                "{change}, and kv's data is missing. If other members run kv, move the directories of this one away, \
+                 and start it with --initial-cluster-state=existing. To import etcd's data again, on all members: {undo}"
+            )));
+        }
+        if fingerprint.is_ok() && self.has_had_no_leader() {
+            return Err(Fault::Diverged(format!(
+                "{change}. kv never had a leader on this member, so etcd's data is newer. Choose one history, the same \
+                 on all members. To import etcd's data again: {undo}. Only to give up etcd's later writes: {keep_own}"
             )));
         }
         Err(Fault::Diverged(format!(
             "{change}, so each may have writes that the other lacks. Choose one history, the same on all members. To \
-             keep kv's data: {removal} && touch {member}. To import etcd's data again: {undo}"
+             keep kv's data: {keep_own}. To import etcd's data again: {undo}"
         )))
     }
 }
@@ -278,6 +309,23 @@ fn leads_through(path: &Path, dir: &Path) -> bool {
         step.canonicalize().is_ok_and(|step| step.starts_with(dir))
             || target.is_ok_and(|target| leads_through(&target, dir))
     })
+}
+
+/// The shell command that renames `path`, which may have the only copy of a write. A path that is missing here may
+/// exist on another member.
+fn move_aside(path: &Path) -> String {
+    let command = format!("mv {} {}", quote(path), quote(&unused_name(path)));
+    if path.exists() {
+        command
+    } else {
+        format!("if test -e {}; then {command}; fi", quote(path))
+    }
+}
+
+/// Returns the first of `PATH.old.1`, `PATH.old.2` and so on that does not exist.
+fn unused_name(path: &Path) -> PathBuf {
+    let mut names = (1..u32::MAX).map(|number| path.with_added_extension(format!("old.{number}")));
+    names.find(|name| !name.exists()).expect("a free name")
 }
 
 fn quote(path: &Path) -> String {

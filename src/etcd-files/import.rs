@@ -75,8 +75,8 @@ fn rename_log(dirs: &Dirs) -> Result<()> {
 fn explain(dirs: &Dirs, fault: Fault) -> Fault {
     let reason = match fault {
         Fault::Damaged { place, reason } => reason!(
-            "damage in {place}: {reason}. If the other members are healthy, start this one with empty \
-                 directories and --initial-cluster-state=existing once they run kv; otherwise restore a snapshot"
+            "damage in {place}: {reason}. If the other members are healthy, move the directories of this one \
+             away, and start it with --initial-cluster-state=existing once they run kv; otherwise restore a snapshot"
         ),
         _ if fault.is_full() => {
             Reason::from(fault).map(|text| text + ". Free some disk space, and start again")

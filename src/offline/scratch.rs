@@ -26,7 +26,7 @@ impl Scratch {
     pub fn beside(file: &Path) -> Result<Scratch> {
         if file.symlink_metadata().is_ok() {
             let reason = format!(
-                "{} exists; remove it, or choose another name",
+                "{} exists; choose another name, or move it away",
                 file.display()
             );
             return Err(Fault::WrongFiles(reason));

@@ -207,9 +207,65 @@ fn member_does_not_start_after_etcd_has_run_again() {
     let_etcd_in(&server);
     fixture.sh(&format!("cp -r late/member {}", data.display()));
     assert_refused(&mut server, "Choose one history");
-    fixture.sh(&logged_command(&server, "data again: "));
+    assert!(!server.log().contains("is newer"), "{}", server.log());
+    run_without_loss(&fixture, &server, &logged_command(&server, "data again: "));
     server.restart();
     fixture.compare(&server, "late");
+}
+
+/// Runs a remedy, and asserts that the contents of each file are still in the directories of `server`.
+fn run_without_loss(fixture: &Fixture, server: &Server, command: &str) {
+    let home = server.data_dir().with_file_name("");
+    let before = contents(&home);
+    fixture.sh(command);
+
+    let after = Vec::from_iter(contents(&home).into_iter().map(|(_, bytes)| bytes));
+    for (path, bytes) in before {
+        assert!(after.contains(&bytes), "{command} loses {path:?}");
+    }
+}
+
+#[test]
+#[ignore = "full set: slow"]
+fn choice_of_kvs_data_keeps_its_writes_and_etcds_files() {
+    let fixture = Fixture::new("3.5");
+    let mut server = fixture.server("early");
+    let (data, log) = (server.data_dir(), server.data_dir().with_file_name("log"));
+    fs::rename(data.join("member/wal"), &log).expect("moved");
+    server.add_flag(format!("--wal-dir={}", log.display()));
+    server.restart();
+    ctl(&server, &["put", "new", "value"]);
+    server.stop();
+
+    let_etcd_in(&server);
+    fixture.sh(&format!("cp late/member/wal/* {}", log.display()));
+    assert_refused(&mut server, "each may have writes that the other lacks");
+    let offers = logged_command(&server, "To keep kv's data: ");
+    let (first, _) = offers.split_once(". To ").expect("two offers");
+    run_without_loss(&fixture, &server, first);
+    server.restart();
+    assert_eq!(ctl(&server, &["get", "new"]), "new\nvalue\n");
+}
+
+#[test]
+fn etcds_data_is_offered_first_after_a_trial_without_a_leader() {
+    let fixture = Fixture::new("three");
+    let mut tried = spawn_member(&fixture, "ahead", "ahead");
+    ask_until(|| tried.log(), |log| log.contains("serving peer traffic"));
+    tried.kill();
+    let data = tried.data_dir();
+    fixture.sh(&format!("cp -r continued/member {}", data.display()));
+
+    assert_refused(&mut tried, "etcd's data is newer");
+    let offers = logged_command(&tried, "on all members. ");
+    let (_, first) = offers.split_once(": ").expect("an offer");
+    let (first, _) = first.split_once(". Only ").expect("two offers");
+    run_without_loss(&fixture, &tried, first);
+
+    // The other member lacks the write `second`, which etcd has acknowledged since the trial.
+    tried.spawn();
+    let other = &start_members(&fixture, &["behind"])[0];
+    assert!(ctl(other, &["get", "second"]).starts_with("second\n"));
 }
 
 #[test]
@@ -286,7 +342,11 @@ fn logged_command_returns_to_the_data_of_the_import() {
     server.kill();
     fs::remove_dir_all(server.data_dir().join("kv")).expect("removed");
     assert_refused(&mut server, "but its data in");
-    fixture.sh(&logged_command(&server, "on all members: "));
+    run_without_loss(
+        &fixture,
+        &server,
+        &logged_command(&server, "on all members: "),
+    );
     server.restart();
     fixture.compare(&server, "young");
 }

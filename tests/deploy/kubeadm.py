@@ -121,7 +121,7 @@ def minority_returns_to_etcd(a, b):
     with Writer(a, CLIENT):
         replace_etcd([b])
         b.wait("grep 'imported .* revision' /var/log/pods/*/etcd/*.log", SLOW)
-        for step in ["&& mv", "until curl", "rm -r"]:
+        for step in ["&& mv", "until curl", "mktemp"]:
             b.run(migration(step))
         wait_for_members([a, b], kubernetes.default_image(a, "etcd"))
 
@@ -139,7 +139,7 @@ def migration_keeps_objects_and_members(a, b):
     assert state() == before
     for node in a, b:
         node.fails(migration("&& mv"))
-        node.fails(migration("rm -r"))
+        node.fails(migration("mktemp"))
     a.run("kubectl create configmap after-migration")
     run_pod(a)
 

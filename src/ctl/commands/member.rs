@@ -38,7 +38,7 @@ enum Command {
     Add(Add),
     /// Take a member out of the cluster for good
     ///
-    /// The member stops. To return, it must be added again, with an empty data directory.
+    /// The member stops. To return, it must be added again, with a new data directory.
     #[command(override_usage = "remove <memberID>")]
     Remove { member: OsString },
     /// Change the URLs at which the other members reach a member

@@ -41,7 +41,7 @@ fn replacement(cluster: &Cluster) -> String {
     let steps = if cluster.runs_kv() {
         "Then stop it, move its data directory away, and start it with the same command as always."
     } else {
-        "Then remove it from the cluster, and add it again with an empty data directory."
+        "Then remove it from the cluster, move its data directory away, and add it again."
     };
     format!(
         "Replacing a member loses the writes that only this member has, even acknowledged ones.\n\

@@ -182,7 +182,7 @@ impl MemberChanges {
                 name = peer.name,
                 "peer-urls" = peer.peer_urls.join(","),
                 "removed-peer-id" = format!("{id:x}"),
-                "removed a member that went silent before it had joined; start it again with an empty data directory"
+                "removed a member that went silent before it had joined; move its data directory away, and start it again"
             );
         }
     }

@@ -82,8 +82,8 @@ async fn stop_if_damaged(node: &Node, has_warned: &mut bool) {
         if !std::mem::replace(has_warned, true) {
             warn!(
                 "needed-bytes" = bytes,
-                "the repair of this member waits for space for a second copy of its data. Delete other files, such \
-                 as member/snap/old.*, or enlarge the disk"
+                "the repair of this member waits for space for a second copy of its data. Move other files, such \
+                 as member/snap/old.*, to another disk, or enlarge the disk"
             );
         }
         return;

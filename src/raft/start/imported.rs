@@ -16,7 +16,7 @@ use kv_storage::wal::{Position, Wal};
 use openraft::vote::{RaftLeaderId, RaftVote};
 use prost::Message;
 
-use super::data_dir::DataDir;
+use super::data_dir::{DataDir, member_dirs};
 use super::pair;
 use crate::identity::Identity;
 use crate::log::entry;
@@ -36,6 +36,16 @@ pub struct Imported {
 }
 
 impl Imported {
+    /// Returns true if the log of an imported member certainly has no entry of a leader of kv. Changes no file.
+    pub fn has_only_etcds_entries(data_dir: &Path, wal_dir: Option<&Path>) -> bool {
+        let (_, dir, _) = member_dirs(data_dir, wal_dir);
+        let Ok(Some((_, found))) = wal::Reader::open(&dir, &wal::Options::default()) else {
+            return false;
+        };
+        let last = found.last.max(found.purged);
+        last.is_some_and(|last| last.term < TERM_GAP)
+    }
+
     /// Creates empty tables for the state after the entry `applied`, and a log that continues after that entry.
     pub fn create(
         data_dir: &Path,

@@ -294,7 +294,7 @@ fn lost_log(options: &Options, disk: &dyn Disk, dir: &DataDir) -> Fault {
     }
     Fault::WrongFiles(format!(
         "{} has data, but there is no log in {place}: is its disk mounted? If the log is lost and other members have \
-         the data, empty the data directory too, and start this member with --initial-cluster-state=existing",
+         the data, move the data directory away, and start this member with --initial-cluster-state=existing",
         options.data_dir.display()
     ))
 }
@@ -303,7 +303,7 @@ fn lost_log(options: &Options, disk: &dyn Disk, dir: &DataDir) -> Fault {
 fn lost_data(options: &Options, dir: &DataDir) -> Fault {
     Fault::WrongFiles(format!(
         "there is a log in {}, but no data in {}: is its disk mounted? If the data is lost and other members have it, \
-         empty the log directory too, and start this member with --initial-cluster-state=existing",
+         move the log directory away, and start this member with --initial-cluster-state=existing",
         dir.wal.display(),
         options.data_dir.display()
     ))
