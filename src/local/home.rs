@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use kv_client::Config;
 use kv_cmdline::Failure;
+use kv_net::{Dialer, tls};
 use serde::{Deserialize, Serialize};
 
 /// Client ports of the members. Each peer port is one higher. The first three are those of etcd's example cluster.
@@ -28,13 +30,17 @@ pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) client_port: u16,
     pub(crate) peer_port: u16,
+    /// The absolute path of the cluster key, if the cluster uses TLS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) cluster_key_file: Option<String>,
 }
 
 impl Member {
-    /// Assigns names and ports to the members of a new cluster: etcd's ports, or consecutive ones from `base_port`.
-    fn plan(count: u16, base_port: Option<u16>) -> Result<Vec<Member>, String> {
+    /// Assigns names and ports to the members of a new cluster: etcd's ports, or consecutive ones from `--base-port`.
+    fn plan(options: &Options) -> Result<Vec<Member>, String> {
+        let count = options.members.unwrap_or(DEFAULT_MEMBERS);
         let member = |at: u16| {
-            let client_port = match base_port {
+            let client_port = match options.base_port {
                 None => CLIENT_PORTS[usize::from(at)],
                 Some(base) => base.checked_add(2 * at)?,
             };
@@ -42,6 +48,7 @@ impl Member {
                 name: format!("infra{}", at + 1),
                 client_port,
                 peer_port: client_port.checked_add(1)?,
+                cluster_key_file: options.cluster_key_file.clone(),
             })
         };
 
@@ -59,11 +66,29 @@ impl Member {
     }
 
     pub(crate) fn client_url(&self) -> String {
-        format!("http://{}", self.endpoint())
+        format!("{}://{}", self.scheme(), self.endpoint())
     }
 
     pub(crate) fn peer_url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.peer_port)
+        format!("{}://127.0.0.1:{}", self.scheme(), self.peer_port)
+    }
+
+    fn scheme(&self) -> &'static str {
+        match self.cluster_key_file {
+            Some(_) => "https",
+            None => "http",
+        }
+    }
+
+    /// Returns the settings of a client of this member.
+    pub(crate) fn client_config(&self) -> Config {
+        let key = self.cluster_key_file.as_deref().unwrap_or_default();
+        let mut config = Config::new([self.client_url()]);
+        config.dialer = Dialer::new(tls::Options {
+            cluster_key: tls::Issuance::for_command(key, false),
+            ..tls::Options::default()
+        });
+        config
     }
 }
 
@@ -72,6 +97,7 @@ impl Member {
 pub(crate) struct Options {
     pub(crate) members: Option<u16>,
     pub(crate) base_port: Option<u16>,
+    pub(crate) cluster_key_file: Option<String>,
     pub(crate) fresh: bool,
 }
 
@@ -115,24 +141,33 @@ impl ClusterDir {
 
     /// Returns the existing members, or creates a new member list. Removes old data only after the ports were checked.
     pub(crate) fn resolve_members(&self, options: &Options) -> Result<Vec<Member>, Failure> {
-        let known = known(&self.path)?;
+        let mut known = known(&self.path)?;
         if self.has_data(&known) && !options.fresh {
             if !options.is_met_by(&known) {
                 return Err(format!(
-                    "{} has a cluster with --members={} and first port {}; use the same values, or delete it with --fresh",
+                    "{} has a cluster with --members={} and first port {}; use the same values, or another --dir. --fresh deletes its data",
                     self.path.display(),
                     known.len(),
                     known[0].client_port
                 ).into());
             }
+            if let Some(key) = &options.cluster_key_file {
+                // The data has the peer URLs with their scheme.
+                if known[0].cluster_key_file.is_none() {
+                    return Err(format!(
+                        "{} has a cluster without TLS; start it without the cluster key, or use another --dir",
+                        self.path.display()
+                    ).into());
+                }
+                for member in &mut known {
+                    member.cluster_key_file = Some(key.clone());
+                }
+            }
             check_ports(&known)?;
             return Ok(known);
         }
 
-        let members = Member::plan(
-            options.members.unwrap_or(DEFAULT_MEMBERS),
-            options.base_port,
-        )?;
+        let members = Member::plan(options)?;
         check_ports(&members)?;
         self.replace(&known, &members)
             .map_err(|error| Failure::from(error).context(self.path.display()))?;

@@ -10,6 +10,8 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use kv_cmdline::Failure;
+use kv_net::tls::ClusterKey;
 use kv_runtime::threads;
 use rustix::process::{Signal, getpid, kill_process};
 
@@ -18,6 +20,8 @@ use crate::log_line::LogLine;
 
 /// This variable is set for the servers that `up` starts.
 const MEMBER_VARIABLE: &str = "KV_LOCAL_MEMBER";
+
+const KEY_VARIABLE: &str = "ETCD_CLUSTER_KEY_FILE";
 
 /// If `kv local up` has started this server, ends it when that process ends.
 pub fn exit_with_up() {
@@ -93,10 +97,32 @@ pub(crate) fn check(program: &Path, flags: &[OsString]) -> Result<(), String> {
     Err(lines.join("\n").trim_start_matches("Error: ").into())
 }
 
+/// Returns the absolute path of the cluster key in the server's `flags` or in the environment. Fails if it is invalid.
+pub(crate) fn cluster_key_file(flags: &[OsString]) -> Result<Option<String>, Failure> {
+    let mut path = std::env::var(KEY_VARIABLE).unwrap_or_default();
+    let mut words = flags.iter().map(|word| word.to_string_lossy());
+    while let Some(word) = words.next() {
+        match word.trim_start_matches('-').split_once('=') {
+            Some(("cluster-key-file", value)) => path = value.into(),
+            None if word.ends_with("-cluster-key-file") => {
+                path = words.next().unwrap_or_default().into();
+            }
+            _ => {}
+        }
+    }
+
+    if path.is_empty() {
+        return Ok(None);
+    }
+    ClusterKey::read(&path)?;
+    Ok(Some(std::path::absolute(path)?.display().to_string()))
+}
+
 /// Starts a member. Also returns a pipe with its standard output and standard error.
 pub(crate) fn spawn(
     program: &Path,
     settings: &[String; SETTINGS.len()],
+    cluster_key_file: Option<&str>,
     flags: &[OsString],
 ) -> io::Result<(Child, OwnedFd)> {
     let (reader, writer) = io::pipe()?;
@@ -110,6 +136,8 @@ pub(crate) fn spawn(
     }
 
     let child = command
+        .args(cluster_key_file.map(|path| format!("--cluster-key-file={path}")))
+        .env_remove(KEY_VARIABLE)
         .args(flags)
         // Remove this variable: with a configuration file, the server would ignore its flags.
         .env_remove("ETCD_CONFIG_FILE")

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use futures_util::future::join_all;
 use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
-use kv_client::{Client, Config};
+use kv_client::Client;
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Failure, Grid};
 use kv_text::human_size;
@@ -128,7 +128,7 @@ fn role(status: &StatusResponse) -> Option<&'static str> {
 
 /// Reads the member's role from `/metrics`, which needs no credentials.
 async fn shown_role(member: &Member) -> Option<&'static str> {
-    let endpoint = Config::new([member.endpoint()]).endpoint(&member.endpoint());
+    let endpoint = member.client_config().endpoint(&member.client_url());
     let metrics = endpoint.metrics(REQUEST_TIMEOUT).await?;
     let is = |name| metrics.get(name) == Some(1.0);
     match is("etcd_server_has_leader") {
@@ -156,7 +156,7 @@ fn table(reports: &[Report]) -> Grid {
 }
 
 async fn ask(member: &Member, limit: Option<Duration>) -> kv_client::Result<StatusResponse> {
-    let mut config = Config::new([member.endpoint()]);
+    let mut config = member.client_config();
     config.request_timeout = limit;
     let client = Client::connect(config).await?;
     client.maintenance().status(StatusRequest {}).await

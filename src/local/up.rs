@@ -18,6 +18,7 @@ use kv_runtime::signals::Signals;
 use kv_runtime::task;
 use kv_runtime::task::Task;
 use kv_runtime::telemetry::Level;
+use kv_text::quote_for_shell;
 use rustix::fs::Mode;
 use rustix::process::{Pid, Signal};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -137,6 +138,7 @@ impl Up {
         let members = home.resolve_members(&Options {
             members: self.members,
             base_port: self.base_port,
+            cluster_key_file: process::cluster_key_file(&self.flags)?,
             fresh: self.fresh,
         })?;
         let had_data = home.has_data(&members);
@@ -311,6 +313,13 @@ impl Cluster {
     fn summary(&self) -> String {
         let endpoints = self.members.iter().map(Member::endpoint);
         let endpoints = endpoints.collect::<Vec<_>>().join(",");
+        // With a key, a client uses TLS for addresses without a scheme.
+        let key = self.members[0]
+            .cluster_key_file
+            .as_deref()
+            .map(quote_for_shell);
+        let key = key.map(|path| format!("\n    export ETCDCTL_CLUSTER_KEY_FILE={path}"));
+        let key = key.unwrap_or_default();
         let dir = self.home.path();
         let flag = if dir == Path::new(DEFAULT_DIR) {
             String::new()
@@ -328,7 +337,7 @@ impl Cluster {
 Ready: {} of {} members are running. Data directory: {}{kept}
 In another terminal:
 
-    export ETCDCTL_ENDPOINTS={endpoints}
+    export ETCDCTL_ENDPOINTS={endpoints}{key}
     kv put greeting hello
     kv local status{flag}
     kv local kill leader{flag}
@@ -419,7 +428,8 @@ Press Ctrl-C to stop the cluster.
         }
 
         let settings = process::settings(&self.home, &self.members, member);
-        let (child, output) = process::spawn(&self.program, &settings, &self.flags)
+        let key = member.cluster_key_file.as_deref();
+        let (child, output) = process::spawn(&self.program, &settings, key, &self.flags)
             .map_err(|error| format!("{}: {error}", self.program.display()))?;
 
         let pid = child.id();

@@ -41,8 +41,20 @@ pub(crate) fn parse_with_port(
         ("listen-peer-urls", port + 1),
         ("initial-advertise-peer-urls", port + 1),
     ];
-    let addresses = addresses.map(|(flag, port)| format!("--{flag}=http://localhost:{port}"));
-    let mut request = parse_with_units(&[&addresses[..], &others].concat())?;
+    let parse = |scheme: &str| {
+        let flags = addresses.map(|(flag, port)| format!("--{flag}={scheme}://localhost:{port}"));
+        parse_with_units(&[&flags[..], &others].concat())
+    };
+    let variable = |name: &str| {
+        let (_, value) = environment.iter().find(|(key, _)| key == name)?;
+        Some(value.as_str()).filter(|value| !value.is_empty())
+    };
+
+    let mut request = parse("http")?;
+    let has_key = matches!(&request, Request::Run(typed) if !typed.cluster_key_file.is_empty());
+    if has_key || variable("ETCD_CLUSTER_KEY_FILE").is_some() {
+        request = parse("https")?;
+    }
     if matches!(&request, Request::Run(typed) if typed.explicit.host) {
         let reason = "-port cannot be combined with -host; for other ports, set the --listen and --advertise URLs";
         return Err(Refusal::Syntax(reason.into()));
@@ -51,11 +63,7 @@ pub(crate) fn parse_with_port(
     if let Request::Run(typed) = &mut request
         && !typed.explicit.initial_cluster
     {
-        let name = environment.iter().find(|(key, _)| key == "ETCD_NAME");
-        let name = name
-            .map(|(_, value)| value.as_str())
-            .filter(|value| !value.is_empty());
-        typed.initial_cluster = typed.own_entries(name.unwrap_or(&typed.name));
+        typed.initial_cluster = typed.own_entries(variable("ETCD_NAME").unwrap_or(&typed.name));
     }
     Ok(request)
 }

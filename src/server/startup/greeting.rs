@@ -4,6 +4,7 @@ use kv_cmdline::terminal;
 use kv_cmdline::terminal::Terminal;
 use kv_net::Url;
 use kv_runtime::telemetry;
+use kv_text::quote_for_shell;
 
 use crate::config::Config;
 
@@ -30,6 +31,14 @@ pub(crate) fn greet(config: &Config) {
     }
 
     let flag = match config.listen_client.first() {
+        Some(url) if url.is_secure() && config.client_tls.cluster_key.is_some() => {
+            // The certificate names the advertised host. The other terminal may be in another directory.
+            let url = config.advertise_client.first().unwrap_or(url);
+            let key = &config.cluster_key_file;
+            let key = std::path::absolute(key).unwrap_or_else(|_| key.into());
+            let key = quote_for_shell(&key.to_string_lossy());
+            format!(" --endpoints={url} --cluster-key-file={key}")
+        }
         Some(url) if url.is_secure() || url.is_unix() => format!(" --endpoints={url}"),
         Some(url) if url.port() != "2379" => format!(" --endpoints={}", url.address()),
         _ => String::new(),
