@@ -57,6 +57,10 @@ struct Client {
     #[arg(long)]
     no_user: bool,
 
+    /// For a proxy that serves TLS: the names or addresses at which clients reach it, separated by commas. Implies --no-user
+    #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
+    host: Vec<String>,
+
     /// Days for which the certificate is valid
     #[arg(long, value_name = "N", default_value_t = 365, value_parser = value_parser!(u32).range(1..=36_500))]
     days: u32,
@@ -155,7 +159,8 @@ impl Client {
 
         let files = ClusterKey::read(&self.cluster_key_file)?.issue_client(
             name,
-            !self.no_user,
+            !self.no_user && self.host.is_empty(),
+            &self.host,
             self.days,
         )?;
         fs::create_dir_all(&self.out).map_err(|error| unwritable(&self.out, &error))?;
@@ -163,6 +168,12 @@ impl Client {
         write(Path::new(&key), SECRET, &files.key)?;
         write(Path::new(&cert), PUBLIC, &files.cert)?;
 
+        if !self.host.is_empty() {
+            return Ok(format!(
+                "Issued a certificate for {name}. Its clients need --cacert={ca}\n\
+                 Start the proxy with --cacert={ca} --cert={cert} --key={key} --cert-file={cert} --key-file={key}"
+            ));
+        }
         Ok(format!(
             "Issued a certificate for {name}. Connect with --cacert={ca} --cert={cert} --key={key}"
         ))

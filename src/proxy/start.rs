@@ -371,14 +371,19 @@ fn size_limit(bytes: Option<i64>) -> Option<usize> {
 
 /// Builds the configuration for connecting to the cluster.
 fn upstream(start: &Start) -> Result<Config, Reason> {
-    let options = tls::Options {
+    let mut options = tls::Options {
         skip_verify: start.insecure_skip_tls_verify,
-        forbid_common_name: true,
         ..tls::Options::from_files(&start.cert, &start.key, &start.cacert)
     };
 
+    // Check the files first, so that only a common name gets the advice below.
+    Dialer::of_user(options.clone())?;
+    options.forbid_common_name = true;
+    let advice = "; with a cluster key, issue one without a name:  kv cert client proxy --no-user --cluster-key-file=FILE";
+
     let mut config = Config::new(start.endpoints.iter().map(String::as_str));
-    (config.dialer, config.tls) = Dialer::of_user(options)?;
+    (config.dialer, config.tls) =
+        Dialer::of_user(options).map_err(|reason| reason.map(|text| text + advice))?;
     config.stream_window_bytes = body::STREAM_WINDOW_BYTES;
     config.ranks_endpoints = true;
     config.logs_reachability = true;

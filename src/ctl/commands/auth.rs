@@ -6,7 +6,7 @@ use kv_api::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthStatusRequest,
     AuthUserGrantRoleRequest,
 };
-use kv_cmdline::Failure;
+use kv_cmdline::{Failure, Voice};
 use kv_online::Context;
 use serde_json::json;
 
@@ -26,7 +26,8 @@ enum Command {
     Disable,
     /// Require a login, and check permissions
     ///
-    /// Create the user root first. Clients without credentials are rejected from then on.
+    /// Create the user root first. Clients without credentials are rejected from then on, and so are those whose
+    /// certificate names no existing user.
     #[command(override_usage = "enable")]
     Enable,
     /// Show whether clients must log in
@@ -40,6 +41,13 @@ impl Auth {
         match self.command {
             Command::Enable => {
                 enable(&auth).await?;
+                let tls = context.settings()?.config.dialer.tls_options().clone();
+                if context.voice == Voice::Own && !tls.is_empty() {
+                    kv_cmdline::remark(
+                        "Warning: a client without a password now acts as the user that its certificate names, and is \
+                         denied unless that user exists and has a role.",
+                    );
+                }
                 context
                     .reporter()
                     .result("Authentication Enabled", json!({ "enabled": true }))

@@ -124,16 +124,30 @@ impl ClusterKey {
         }
     }
 
-    /// Issues a certificate for the client `name` that is valid for `days`.
+    /// Issues a certificate for the client `name` that is valid for `days`. With `hosts`, a proxy can also serve them.
     pub fn issue_client(
         &self,
         name: &str,
         is_user: bool,
+        hosts: &[String],
         days: u32,
     ) -> Result<ClientFiles, String> {
         let (unit, user) = if is_user { ("", name) } else { (name, "") };
         let mut params = leaf(unit, user, SystemTime::now(), days);
         params.extended_key_usages = vec![ClientAuth];
+        if let Some(host) = hosts
+            .iter()
+            .find(|host| ServerName::try_from(host.as_str()).is_err())
+        {
+            return Err(format!(
+                "invalid --host {host:?}: expected a name or an IP address, without a scheme or port"
+            ));
+        }
+        if !hosts.is_empty() {
+            let named = CertificateParams::new(hosts).map_err(failure)?;
+            params.subject_alt_names = named.subject_alt_names;
+            params.extended_key_usages.push(ServerAuth);
+        }
 
         let cas = self.cas(Port::Client)?;
         let key = new_key()?;
