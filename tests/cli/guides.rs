@@ -69,7 +69,7 @@ fn typed(page: &str) -> Vec<&str> {
         .collect()
 }
 
-fn read(path: &str) -> String {
+pub(super) fn read(path: &str) -> String {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
     fs::read_to_string(page).expect("a page")
 }
@@ -270,6 +270,18 @@ fn discovery_guide_works() {
 #[ignore = "full set: needs user namespaces"]
 fn certificates_guide_works() {
     run_guide("certificates.md");
+}
+
+#[test]
+#[ignore = "full set: needs user namespaces"]
+fn change_of_address_guide_works() {
+    run_guide("change-address.md");
+}
+
+#[test]
+#[ignore = "full set: needs user namespaces"]
+fn restore_of_a_prefix_guide_works() {
+    run_guide("restore-prefix.md");
 }
 
 #[test]
