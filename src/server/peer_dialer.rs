@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, select_ok};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use hyper_util::rt::TokioIo;
+use kv_net::tls::Cause;
 use kv_net::{Dialer, Page, Url};
 use kv_raft::{Connect, Identity, Lane, Timing, Wire};
 use parking_lot::Mutex;
@@ -123,7 +124,8 @@ async fn upgrade(
     write_id(headers, TO, to);
 
     // An abandoned connection must deliver nothing: an old write would overwrite what its client has written since.
-    let stream = dialer.connect(&target, false).await?;
+    let stream = dialer.connect(&target, false).await;
+    let stream = stream.map_err(|error| with_missed_step(dialer, error))?;
     stream.reset_on_drop()?;
 
     let response = Dialer::send_on(stream, request).await?;
@@ -136,7 +138,10 @@ async fn upgrade(
         } else {
             io::ErrorKind::Other
         };
-        let reason = format!("{url} answered {status}: {reason}");
+        let mut reason = format!("{url} answered {status}: {reason}");
+        if status == StatusCode::BAD_REQUEST && reason.contains("HTTPS server") {
+            reason += " That member accepts only TLS, but has no https peer URL: do steps 1 and 2 of docs/guides/move-to-tls.md";
+        }
         return Err(io::Error::new(kind, reason));
     }
 
@@ -144,4 +149,18 @@ async fn upgrade(
         .await
         .map_err(io::Error::other)?;
     Ok(Box::new(TokioIo::new(upgraded)))
+}
+
+/// Adds the remedy to the error of a handshake for which one of the two members has no TLS flags.
+fn with_missed_step(dialer: &Dialer, error: io::Error) -> io::Error {
+    let own = dialer.tls_options();
+    let member = match Cause::from_remote(&error.to_string()) {
+        Some(Cause::ServerWithoutTls) => "that",
+        Some(Cause::ServerUntrusted) if own.is_empty() && own.trusted_ca.is_empty() => "this",
+        _ => return error,
+    };
+    let text = format!(
+        "{error}; a peer URL has https, but {member} member has no TLS: do step 1 of docs/guides/move-to-tls.md"
+    );
+    io::Error::new(error.kind(), text)
 }

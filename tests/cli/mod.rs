@@ -22,4 +22,5 @@ mod process_one;
 mod proxy;
 mod readme;
 mod security;
+mod tls_move;
 mod values;

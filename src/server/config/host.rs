@@ -48,6 +48,8 @@ pub(super) fn derive_urls(typed: &mut FlagValues) -> bool {
 }
 
 /// Rejects an invalid host, and a URL without TLS on a port that uses the cluster key.
+///
+/// The exception is a list with both schemes for one address. That is no oversight, but a step of the move to TLS.
 pub(super) fn check(typed: &FlagValues) -> Result<(), String> {
     if let Some(host) = typed.host.iter().find(|host| !is_valid(host)) {
         return Err(format!(
@@ -65,13 +67,21 @@ pub(super) fn check(typed: &FlagValues) -> Result<(), String> {
         (peer, "initial-advertise-peer-urls", &typed.advertise_peer),
     ];
     for (_, name, urls) in lists.iter().filter(|(port, ..)| port.uses_key()) {
-        if let Some(url) = urls.iter().find(|url| !url.is_secure()) {
+        let has_twin = |plain: &Url| urls.iter().any(|url| is_secure_twin(url, plain));
+        if let Some(url) = urls.iter().find(|url| !url.is_secure() && !has_twin(url)) {
             return Err(format!(
-                "--cluster-key-file requires TLS, but --{name} has {url}; use https, or --listen-metrics-urls for probes without TLS"
+                "--cluster-key-file requires TLS, but --{name} has {url}; use https, or --listen-metrics-urls for probes \
+                 without TLS. To move a running cluster to TLS, advertise https, and listen with both http and https at \
+                 first: docs/guides/move-to-tls.md"
             ));
         }
     }
     Ok(())
+}
+
+/// Returns true if `secure` has TLS, `plain` has not, and both have the same address.
+pub(crate) fn is_secure_twin(secure: &Url, plain: &Url) -> bool {
+    secure.is_secure() && !plain.is_secure() && secure.address() == plain.address()
 }
 
 impl PortFlags<'_> {
@@ -291,6 +301,10 @@ mod tests {
             ("--host=https://a", "invalid --host"),
             ("--host=0.0.0.0", "invalid --host"),
             ("--host=a,", "invalid --host"),
+            (
+                "--cluster-key-file=k --listen-peer-urls=https://127.0.0.1:1,http://127.0.0.2:1",
+                "--cluster-key-file requires TLS, but --listen-peer-urls",
+            ),
             (
                 "--cluster-key-file=k --listen-peer-urls=http://127.0.0.1:1",
                 "--cluster-key-file requires TLS, but --listen-peer-urls",

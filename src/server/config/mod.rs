@@ -49,6 +49,7 @@ pub(crate) use self::bootstrap::resolved;
 pub(crate) use self::check::{default_warnings, warnings};
 pub(crate) use self::defaults::{derive_defaults, use_default_host};
 use self::gates::Gates;
+pub(crate) use self::host::is_secure_twin;
 pub(crate) use self::logging::{LogRefusal, logging};
 pub(crate) use self::retention::Retention;
 use self::source::Source;

@@ -13,6 +13,7 @@ pub(crate) mod peer_port;
 mod recover;
 pub(crate) mod repair;
 pub(crate) mod running;
+mod tls_move;
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};

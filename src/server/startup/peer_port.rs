@@ -12,12 +12,14 @@ use kv_runtime::blocking::blocking;
 use kv_state::cluster::Cluster;
 use kv_storage::disk::RealDisk;
 use kv_storage::wal;
+use tracing::warn;
 
 use crate::config::Config;
 use crate::member_list::{
     Callers, Members, fetch_roster, find_at, find_by_name, others, resolve_all,
 };
 use crate::startup::listener::StartupListener;
+use crate::startup::tls_move::{self, Step};
 use crate::tls::Tls;
 
 pub(super) struct Network<'a> {
@@ -77,20 +79,42 @@ impl<'a> Network<'a> {
         if !self.config.join.is_empty() {
             standing.ask_join(&self).await?;
         }
-        match self.find_move(&standing).await {
-            Some((old, new)) => standing.check_move(&old, &new),
-            None => Ok(()),
+
+        let config = self.config;
+        let id = standing.own.member_id;
+        let Some(own) = standing.cluster.member(id) else {
+            return Ok(());
+        };
+        let is_host_advertised = !config.host.is_empty() && !config.explicit.advertise_peer;
+        let has_others = standing.cluster.members().any(|member| member.id != id);
+        let advice = match tls_move::step(config, id, &own.peer_urls) {
+            Step::Both => return Ok(()),
+            Step::Missed(advice) if has_others => Some(advice),
+            _ if is_host_advertised => None,
+            _ => return Ok(()),
+        };
+
+        match (self.find_move(&standing).await, advice) {
+            (None, _) => Ok(()),
+            (Some((old, new)), None) => standing.check_move(&old, &new),
+            (Some((old, new)), Some(advice)) if is_host_advertised => {
+                let checked = standing.check_move(&old, &new);
+                checked.map_err(|_| Fault::Misconfigured(advice.into()))
+            }
+            // etcd starts with such URL flags, and its operators may update the member afterwards.
+            (Some(_), Some(advice)) => {
+                warn!("{advice}");
+                Ok(())
+            }
         }
     }
 
-    /// Returns the peer URLs at which the cluster knows this member, and those of `--host`, if they differ.
+    /// Returns the peer URLs at which the cluster knows this member, and those of its flags, if they differ.
     async fn find_move(self, standing: &Standing) -> Option<(String, String)> {
-        let config = self.config;
         let id = standing.own.member_id;
         let old = standing.cluster.member(id)?.peer_urls.clone();
-        let new = Vec::from_iter(config.advertise_peer.iter().map(Url::to_string));
-        let is_host_advertised = !config.host.is_empty() && !config.explicit.advertise_peer;
-        if !is_host_advertised || old == new {
+        let new = Vec::from_iter(self.config.advertise_peer.iter().map(Url::to_string));
+        if old == new {
             return None;
         }
 
