@@ -51,6 +51,11 @@ fn majority_serves_during_the_move_to_own_certificates() {
         "kv cert client alice --cluster-key-file=cluster.key",
         "true",
     );
+    let page = replace(
+        &page,
+        "    $ kv doctor $tls | grep -c 'The move to TLS is not finished'\n    3\n",
+        "",
+    );
     run_page(&page, &format!("{LONG_TIMEOUTS}\n{certificates}"));
 }
 

@@ -298,7 +298,7 @@ pub(crate) fn plain_passwords(cluster: &Cluster) -> Vec<Finding> {
         Level::Risk,
         "Passwords and tokens are sent over the network without encryption",
         format!("authentication is enabled, and {} has no TLS", list(&plain)),
-        "Start the members with --cert-file, --key-file and https:// in their client URLs.",
+        "Give the members a cluster key or certificates, in this order:  docs/guides/move-to-tls.md",
     )]
 }
 
@@ -338,7 +338,7 @@ pub(crate) fn open_peer_port(cluster: &Cluster) -> Vec<Finding> {
         Level::Risk,
         "Clients need credentials, but any process that reaches the peer port can act as root",
         format!("the peer port of {} requires no certificate", list(&names)),
-        "Use https:// peer URLs with --peer-trusted-ca-file, or --cluster-key-file:  docs/guides/certificates.md",
+        "Use https:// peer URLs with --peer-trusted-ca-file, or --cluster-key-file:  docs/guides/move-to-tls.md",
     )]
 }
 
@@ -394,6 +394,23 @@ pub(crate) fn key_rotation(cluster: &Cluster) -> Vec<Finding> {
             format!("it trusts the generations {generations}"),
             "After each step of `kv cert rotate`, copy the key file to all members.",
         ))
+    })
+}
+
+/// Finds members with a cluster key that still listen without TLS. They advertise only https, so they look closed.
+pub(crate) fn unfinished_tls(cluster: &Cluster) -> Vec<Finding> {
+    each(cluster, |node, _, name| {
+        node.label("kv_cluster_key", "generations")?;
+        let ports = Vec::from_iter(node.metrics.by_label("kv_tls_requires_certificate", "port"));
+        let is_open = !ports.is_empty() && ports.iter().all(|(_, required)| *required == 0.0);
+        is_open.then(|| {
+            finding(
+                Level::Risk,
+                format!("The move to TLS is not finished on {name}"),
+                "it has a cluster key, but both ports accept connections without a certificate",
+                "Do the remaining steps:  docs/guides/move-to-tls.md",
+            )
+        })
     })
 }
 

@@ -116,6 +116,7 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
     ("certificate", addresses::certificate),
     ("client-certificate", addresses::client_certificate),
     ("key-rotation", addresses::key_rotation),
+    ("unfinished-tls", addresses::unfinished_tls),
     ("shared-ca", addresses::shared_ca),
     ("wrong-address", addresses::wrong_address),
     ("local-address", addresses::local_address),

@@ -517,6 +517,14 @@ fn each_rule_detects_its_condition() {
         (&[], |c| {
             show(c, "", "kv_cluster_key{generations=\"2\"} 1\n");
         }),
+        (&["unfinished-tls"], |c| {
+            let open = "kv_tls_requires_certificate{port=\"client\"} 0\n";
+            show(
+                c,
+                "",
+                &format!("kv_cluster_key{{generations=\"2\"}} 1\n{open}"),
+            );
+        }),
         (&["shared-ca"], |c| show(c, "", "kv_tls_shared_ca 1\n")),
         (&["clock"], |c| c.nodes[1].clock = Some(-60)),
         (&["certificate"], |c| {
