@@ -8,6 +8,7 @@ use kv_client::Cause;
 use kv_net::tls;
 
 use crate::failure::Failure;
+use crate::suggestion;
 
 /// The parts of messages under which the reference lists the advice. The API and TLS have their own tables.
 pub const MESSAGE_PARTS: &[(Cause, &str)] = {
@@ -93,6 +94,10 @@ pub fn for_tls(cause: tls::Cause) -> (&'static str, &'static str) {
             "The server closes the connection",
             "If it uses TLS, write https:// in --endpoints and pass the CA's certificate:  --cacert=ca.crt",
         ),
+        OnlyHttp => (
+            "This port does not serve gRPC, so it is probably the port for members",
+            "Use the port for clients, which is 2379 by default:  --endpoints=HOST:2379",
+        ),
     }
 }
 
@@ -143,19 +148,19 @@ pub fn for_cause(cause: Cause) -> Option<String> {
         }
         Api(Corrupt) => {
             "Members have different data, so the cluster rejects writes. To find and replace the wrong one:  kv doctor\n\
-             `kv adopt follow` blocks writes with the same alarm. The doctor shows that too."
+             A live migration blocks writes with the same alarm. The doctor shows that too."
         }
         // Errors caused by the request.
         Api(LeaseNotFound) => {
             "The lease has expired, or belongs to another cluster.\n\
-             \x20 kv ctl lease list       lists the leases\n\
-             \x20 kv ctl lease grant 60   creates one for 60 seconds"
+             To list the leases:  kv ctl lease list\n\
+             To create one for 60 seconds:  kv ctl lease grant 60"
         }
         Api(Compacted) => {
             "This revision was removed by a compaction. Without --rev, the newest is read; a watch must start later."
         }
         Api(FutureRev) => {
-            "The cluster has not reached this revision yet. Its current one:  kv ctl get x -w json"
+            "The cluster has not reached this revision yet. Its current one:  kv ctl get KEY -w json"
         }
         Api(RequestTooLarge) => {
             "The limit is 1.5 MiB. To raise it, start every member with a higher --max-request-bytes."
@@ -164,7 +169,7 @@ pub fn for_cause(cause: Cause) -> Option<String> {
             "The limit is 128 in one transaction. To raise it, start every member with a higher --max-txn-ops."
         }
         Api(NotSupportedForLearner) => {
-            "This endpoint is a learner, which serves few requests. Use another member:  kv ctl member list -w table"
+            "This endpoint is a learner, which serves few requests. Use a member that votes:  --endpoints=HOST:PORT"
         }
         // Users and permissions.
         Api(PermissionDenied) => {
@@ -205,7 +210,7 @@ pub fn for_cause(cause: Cause) -> Option<String> {
         // Server startup errors.
         Local(AddressInUse) => {
             "Another program has this port, often another server. To find it:  ss -ltnp\n\
-             To use the ports 4000 and 4001:  kv server --port=4000\n\
+             To start another server, on PORT and the next one:  kv server --port=PORT --data-dir=NEW\n\
              For other addresses, see --listen-client-urls and --listen-peer-urls. A proxy has --listen-addr."
         }
         Local(NoAdvertisedUrl) => {
@@ -214,18 +219,18 @@ pub fn for_cause(cause: Cause) -> Option<String> {
         Local(UrlScheme) => "Write the address with its scheme:  http://HOST:PORT",
         Local(Removed) => {
             "To add this member again:\n\
-             \x20 kv ctl member add NAME --peer-urls=URL\n\
+             \x20 kv ctl member add NAME --peer-urls=URL --endpoints=RUNNING_MEMBER\n\
              Then start it with the settings that this command prints."
         }
         Local(NoMemberList) => {
             "No member in --initial-cluster answers, except this one. The flag must list all members, and one of the \
              others must be running.\n\
-             To list the members:  kv ctl member list\n\
+             To list the members:  kv ctl member list --endpoints=RUNNING_MEMBER\n\
              For a new cluster:  --initial-cluster-state=new"
         }
         Local(MemberCount) => {
-            "--initial-cluster has to list the members of the cluster and no others:  kv ctl member list\n\
-             A new member has to be added before it is started:  kv ctl member add NAME --peer-urls=URL"
+            "--initial-cluster has to list the members of the cluster and no others:  kv ctl member list --endpoints=RUNNING_MEMBER\n\
+             A new member has to be added before it is started:  kv ctl member add NAME --peer-urls=URL --endpoints=RUNNING_MEMBER"
         }
         Local(DirectoryInUse) => {
             "A server runs on this data already. Stop it first, or choose another --data-dir.\n\
@@ -267,7 +272,12 @@ pub(crate) fn paragraph(failure: &Failure) -> String {
         let lines = part.lines().map(|line| format!("  {line}\n"));
         format!("\n{}", lines.collect::<String>())
     });
-    set_in.collect()
+
+    let mut flags = failure.connection_flags.clone();
+    if failure.cause == Some(Cause::Api(ApiError::PermissionDenied)) {
+        flags = suggestion::as_root(&flags);
+    }
+    suggestion::with_flags(&String::from_iter(set_in), &flags)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use kv_client::{Cause, history};
 
 use crate::diagnostics::Diagnostics;
 use crate::parse::FlagError;
+use crate::suggestion;
 
 /// The exit codes of etcdctl.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,10 +139,7 @@ impl Failure {
 
     /// Makes the suggested commands address `endpoint`, for a command that uses two clusters.
     pub fn at_endpoint(self, endpoint: &str) -> Failure {
-        self.with_connection_flags(format!(
-            " --endpoints={}",
-            kv_text::quote_for_shell(endpoint)
-        ))
+        self.with_connection_flags(suggestion::flag("endpoints", endpoint))
     }
 
     pub fn with_connection_flags(self, connection_flags: String) -> Failure {

@@ -64,10 +64,10 @@ pub fn print_error(voice: Voice, failure: &Failure) {
         return;
     };
 
-    let addressed = |text: String| suggestion::with_flags(&text, &failure.connection_flags);
-    let mut text = addressed(format!("Error: {message}\n")) + &failure.usage;
+    let error = format!("Error: {message}\n");
+    let mut text = suggestion::with_flags(&error, &failure.connection_flags) + &failure.usage;
     if voice == Voice::Own {
-        text.push_str(&addressed(advice::paragraph(failure)));
+        text.push_str(&advice::paragraph(failure));
         text = terminal::escape_controls(&text);
         let label = Terminal::paint(Terminal::errors(), Colour::Error, "Error:");
         text = terminal::wrap(&text, Terminal::errors()).replacen("Error:", &label, 1);

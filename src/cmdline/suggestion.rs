@@ -5,6 +5,7 @@
 
 /// The commands that connect to a cluster with the client's flags.
 const ONLINE: &[&str] = &[
+    "adopt follow",
     "adopt plan",
     "alarm",
     "archive run",
@@ -79,6 +80,33 @@ pub fn add_flags(command: &str, flags: &str) -> String {
         name => !has(name),
     });
     [own, &added, rest].concat().join(" ")
+}
+
+/// Returns `flags` with root in place of their user.
+pub fn as_root(flags: &str) -> String {
+    // The variable has the password of the other user. An empty flag overrides it, so that the command prompts.
+    let login = match std::env::var_os("ETCDCTL_PASSWORD") {
+        Some(_) => " --user=root --password=",
+        None => " --user=root",
+    };
+    add_flags(login, flags)
+}
+
+/// Returns a space and a flag with its quoted value, or nothing for an empty value.
+pub fn flag(name: &str, value: &str) -> String {
+    match value {
+        "" => String::new(),
+        _ => format!(" --{name}={}", kv_text::quote_for_shell(value)),
+    }
+}
+
+/// Returns a space and a quoted key, as the last argument of a command. Returns nothing for an empty key.
+pub fn key(key: &[u8]) -> String {
+    match key {
+        [] => String::new(),
+        [b'-', ..] => format!(" -- {}", kv_text::quote_bytes_for_shell(key)),
+        _ => format!(" {}", kv_text::quote_bytes_for_shell(key)),
+    }
 }
 
 /// Returns each text that begins with `kv` in the position of a suggested command, with its offset.

@@ -73,7 +73,8 @@ async fn compare(url: &str, cluster: &Cluster, config: &Config) -> Result<Value,
             }
             Some(end) if end < wanted => {
                 return problem(&format!(
-                    "the archive has not reached the cluster's revision {wanted} within {CATCH_UP:?}; start `kv archive run`, or read its log"
+                    "the archive has not reached the cluster's revision {wanted} within {CATCH_UP:?}; start `kv archive run {}`, or read its log",
+                    quote_for_shell(url)
                 ));
             }
             Some(end) if end == wanted || end <= Cluster::fetch_status(config).await.revision() => {
@@ -101,7 +102,7 @@ fn history(cluster: &Cluster) -> Option<String> {
 
 /// Returns the output of `kv archive status`, or its problems.
 async fn status(url: &str) -> Result<Value, String> {
-    let failed = |error| format!("cannot run `kv archive status`: {error}");
+    let failed = |error| format!("cannot read the status of the archive: {error}");
     let output = Command::new(std::env::current_exe().map_err(failed)?)
         .arg0("kv")
         .args(["archive", "status", "--write-out=json", "--", url])

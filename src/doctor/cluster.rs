@@ -185,6 +185,17 @@ impl MemberProbe {
             && self.refusal != Some(ApiError::InvalidAuthToken)
     }
 
+    /// Tells the port for members from a port with TLS. Both close a connection of gRPC without TLS.
+    async fn try_http(&mut self, config: &Config) -> Option<()> {
+        let timeout = with_short_timeout(config).request_timeout? / 2;
+        let endpoint = config.only(&self.endpoint).endpoint(&self.endpoint);
+        let page = endpoint.http_get("/version", timeout).await.ok()?;
+        if page.status.is_success() {
+            self.cause = Some(Cause::Tls(tls::Cause::OnlyHttp));
+        }
+        Some(())
+    }
+
     /// Reads `/health`. A login needs a quorum, so it fails without one.
     async fn read_health(&mut self, config: &Config) -> Option<()> {
         let timeout = with_short_timeout(config).request_timeout? / 2;
@@ -395,6 +406,10 @@ impl Cluster {
             let may_be_blocked = depth == Depth::Health && node.status.is_some();
             if may_be_blocked || node.is_unexplained() {
                 node.read_health(config).await;
+            }
+
+            if node.cause == Some(Cause::Tls(tls::Cause::Closed)) {
+                node.try_http(config).await;
             }
 
             node.is_distrusted = config.distrust(&node.endpoint).is_some();

@@ -10,7 +10,8 @@ use kv_api::etcdserverpb::{
 };
 use kv_client::{Cause, Client, Config};
 use kv_cmdline::terminal::escaped;
-use kv_cmdline::{Diagnostics, Failure};
+use kv_cmdline::{Diagnostics, Failure, suggestion};
+use kv_text::quote_for_shell;
 
 use super::cluster::{Cluster, has_full_disk, own_certificate};
 use crate::size;
@@ -22,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_LISTED_LEASES: usize = 5;
 
 /// Adds diagnostics from the cluster to a failure. Returns it unchanged if the query fails or times out.
-pub async fn explain(failure: Failure, config: Config) -> Failure {
+pub async fn explain(mut failure: Failure, config: Config) -> Failure {
     let Some(cause) = failure.cause else {
         return failure;
     };
@@ -35,8 +36,11 @@ pub async fn explain(failure: Failure, config: Config) -> Failure {
         return failure.with_diagnostics(diagnostics.with_cause(cause.map(Cause::Tls)));
     }
 
-    // A raised `--command-timeout` shows that this cluster is slow or distant.
-    let timeout = TIMEOUT.max(config.request_timeout.unwrap_or_default() / 5);
+    if cause == Cause::Api(NoSpace) {
+        failure.connection_flags = flags_for_repairs(&config, failure.connection_flags).await;
+    }
+
+    let timeout = short_timeout(&config);
     let config = Config {
         request_timeout: Some(timeout),
         refused_limit: Some(TIMEOUT / 10),
@@ -45,6 +49,29 @@ pub async fn explain(failure: Failure, config: Config) -> Failure {
     match tokio::time::timeout(timeout * 3, ask(cause, &config)).await {
         Ok(Some(diagnostics)) => failure.with_diagnostics(diagnostics),
         _ => failure,
+    }
+}
+
+fn short_timeout(config: &Config) -> Duration {
+    // A raised `--command-timeout` shows that this cluster is slow or distant.
+    TIMEOUT.max(config.request_timeout.unwrap_or_default() / 5)
+}
+
+/// Returns the connection flags for suggested commands that need the role root, such as a compaction. If the user lacks
+/// that role, they name root instead.
+pub async fn flags_for_repairs(config: &Config, flags: String) -> String {
+    // A user comes from a login, a token or a certificate.
+    if config.user.is_none() && config.token.is_none() && !config.tls {
+        return flags;
+    }
+
+    let list_users = async {
+        let client = Client::connect(config.clone()).await?;
+        client.auth().user_list(AuthUserListRequest {}).await
+    };
+    match tokio::time::timeout(short_timeout(config), list_users).await {
+        Ok(Err(error)) if error.is(PermissionDenied) => suggestion::as_root(&flags),
+        _ => flags,
     }
 }
 
@@ -198,12 +225,17 @@ async fn permissions(client: &Client, config: &Config) -> kv_client::Result<Diag
     }
 
     if roles.is_empty() {
-        lines.push(format!("User {name} has no role"));
+        let user = quote_for_shell(&name);
+        lines.push(format!(
+            "User {name} has no role\n\
+             To create a role:  kv ctl role add ROLE\n\
+             To give it to the user:  kv ctl user grant-role {user} ROLE"
+        ));
     }
 
-    let diagnostics = Diagnostics::new(lines.join("\n")).with("NAME", &name);
+    let diagnostics = Diagnostics::new(lines.join("\n")).with("NAME", quote_for_shell(&name));
     Ok(match &roles[..] {
-        [role] => diagnostics.with("ROLE", role),
+        [role] => diagnostics.with("ROLE", quote_for_shell(role)),
         _ => diagnostics,
     })
 }

@@ -13,7 +13,7 @@ mod rules;
 pub use archive::examine_archive;
 pub use cluster::{Cluster, peer_objection};
 pub use cluster::{MemberProbe, find_proxies, logged_in, probe};
-pub use explain::explain;
+pub use explain::{explain, flags_for_repairs};
 use kv_cmdline::Failure;
 pub use load::Load;
 pub use rules::{Finding, Level, add_flags, examine, to_json};

@@ -11,8 +11,8 @@ fn suggestions_address_the_named_cluster_without_a_password() {
 
     for (command, suggested) in [
         ("du", "kv compaction 3"),
-        ("get a --rev=9", "kv ctl get x -w json"),
-        ("check perf --prefix=a", "kv del"),
+        ("get a --rev=9", "kv ctl get KEY -w json"),
+        ("check perf --prefix=a", "kv del --prefix a"),
     ] {
         let (_, shown) = cluster.sh(&format!("kv {command} --user=bob:secret"));
         assert!(shown.contains(&format!("{suggested} {flags}")), "{shown}");

@@ -389,8 +389,7 @@ impl TestPrefix {
         let advice = match context.voice {
             Voice::Etcd => format!("Delete with {delete} first"),
             Voice::Own => format!(
-                "Choose another --prefix, or delete them:  kv del{} --prefix {}",
-                context.connection_flags(),
+                "Choose another --prefix, or delete them:  kv del --prefix {}",
                 quote_bytes_for_shell(&target.prefix)
             ),
         };

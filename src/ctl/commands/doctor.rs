@@ -46,7 +46,8 @@ impl Doctor {
             findings.sort_by_key(|(_, finding)| finding.level);
         }
 
-        kv_doctor::add_flags(&mut findings, &context.connection_flags());
+        let flags = kv_doctor::flags_for_repairs(&config, context.connection_flags()).await;
+        kv_doctor::add_flags(&mut findings, &flags);
 
         let style = context.table_style()?;
         let report = Report {

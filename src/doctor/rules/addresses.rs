@@ -392,7 +392,7 @@ pub(crate) fn key_rotation(cluster: &Cluster) -> Vec<Finding> {
             Level::Risk,
             format!("The rotation of the cluster key is not finished on {name}, so the old key is still valid"),
             format!("it trusts the generations {generations}"),
-            "After each step of `kv cert rotate`, copy the key file to all members.",
+            "After each step of the rotation, copy the key file to all members.",
         ))
     })
 }

@@ -149,11 +149,11 @@ pub(crate) fn migration(cluster: &Cluster) -> Vec<Finding> {
         None => return Vec::new(),
         Some(Stage::Following) => (
             "This cluster is a copy that follows another one, and writes fail",
-            "To let it take over:  kv adopt follow --cut-over --from=… --to=…",
+            "To let it take over:  kv adopt follow --cut-over --from=SOURCE --to=COPY",
         ),
         Some(Stage::Blocked) => (
             "A cut-over to another cluster has not finished, and writes fail",
-            "Run the same command again:  kv adopt follow --from=… --to=…",
+            "Run the same command again:  kv adopt follow --from=SOURCE --to=COPY",
         ),
         Some(Stage::Retired) => (
             "Another cluster has taken over: writes fail, and reads are outdated",
@@ -314,7 +314,10 @@ pub(crate) fn unused_space(cluster: &Cluster) -> Vec<Finding> {
                 Level::Note,
                 format!("The database of {name} has much unused space"),
                 format!("{} of {}", human_size(unused), human_size(all)),
-                format!("kv defrag --endpoints={}", node.endpoint),
+                format!(
+                    "kv defrag --endpoints={}",
+                    kv_text::quote_for_shell(&node.endpoint)
+                ),
             )
         })
     })
@@ -389,7 +392,7 @@ pub(crate) fn heavy_prefix(cluster: &Cluster) -> Vec<Finding> {
             Level::Note,
             format!("Most keys begin with {prefix}"),
             format!("{keys} of {all} keys"),
-            "If this is not intended, find out who writes them (kv top --keys) and how much space they take (kv du).",
+            "If this is not intended, find out who writes them:  kv top --keys\nTo see how much space they take:  kv du",
         )
     };
     cluster.heaviest.iter().map(report).collect()

@@ -16,7 +16,7 @@ pub(crate) fn single_member(cluster: &Cluster) -> Vec<Finding> {
         Level::Note,
         "All data is on one member",
         "the cluster has one voting member",
-        "Add members (kv member add), or take backups (kv snapshot save FILE).",
+        "Add members:  docs/guides/members.md\nOr take backups:  kv snapshot save FILE",
     )]
 }
 
@@ -78,13 +78,14 @@ pub(crate) fn same_name(cluster: &Cluster) -> Vec<Finding> {
 pub(crate) fn learner(cluster: &Cluster) -> Vec<Finding> {
     let learners = cluster.members.iter().filter(|member| member.is_learner);
     let report = |member: &Member| {
-        let promote = "When it has received all data:  kv member promote";
+        let promote =
+            |member: String| format!("When it has received all data:  kv member promote {member}");
         let fix = if member.name.is_empty() {
-            format!("{promote} {:x}", member.id)
+            promote(format!("{:x}", member.id))
         } else if member.client_urls.is_empty() {
             "It is still joining. If this stays, read its log: its disk may be nearly full.".into()
         } else {
-            format!("{promote} {}", member.name)
+            promote(kv_text::quote_for_shell(&member.name))
         };
 
         finding(

@@ -13,7 +13,7 @@ const OUTSIDE_VALIDITY: &str = "certificate has expired or is not yet valid";
 
 /// A part of the text for each cause. The first matching row applies. `remote error` means that the server rejected the
 /// client.
-pub const MESSAGE_PARTS: [(Cause, &str); 11] = [
+pub const MESSAGE_PARTS: [(Cause, &str); 12] = [
     (
         Cause::ClientCertificateMissing,
         "remote error: tls: certificate required",
@@ -25,6 +25,10 @@ pub const MESSAGE_PARTS: [(Cause, &str); 11] = [
     (
         Cause::ClientUntrusted,
         "remote error: tls: unknown certificate authority",
+    ),
+    (
+        Cause::OnlyHttp,
+        "remote error: tls: no application protocol",
     ),
     (Cause::ClientRejected, "remote error: tls: "),
     (Cause::ServerUnsupported, "issue it again"),
@@ -105,6 +109,8 @@ pub enum Cause {
     ServerWithoutTls,
     /// The server has closed the connection before its first message. It may expect TLS.
     Closed,
+    /// The server speaks only HTTP/1 on this port, as it does on the port for members.
+    OnlyHttp,
 }
 
 impl Cause {
@@ -120,6 +126,7 @@ impl Cause {
                 AlertDescription::CertificateRequired => Cause::ClientCertificateMissing,
                 AlertDescription::CertificateExpired => Cause::ClientExpired,
                 AlertDescription::UnknownCA => Cause::ClientUntrusted,
+                AlertDescription::NoApplicationProtocol => Cause::OnlyHttp,
                 _ => Cause::ClientRejected,
             },
             Error::InvalidCertificate(error) => match error {

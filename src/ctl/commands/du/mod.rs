@@ -90,8 +90,9 @@ impl Du {
                 .add_history(&client, &prefix, (oldest, revision), retention)
                 .await
         } else {
+            let argument = suggestion::key(&prefix);
             Err(format!(
-                "the history is large ({} revisions). To read it anyway:  kv du --history",
+                "the history is large ({} revisions). To read it anyway:  kv du --history{argument}",
                 revision - oldest
             ))
         };
@@ -113,7 +114,9 @@ impl Du {
         }
         if !context.format()?.is_json() {
             let terminal = context.render_options()?.terminal;
-            let summary = suggestion::with_flags(&report.summary(), &context.connection_flags());
+            let config = context.client_config().await?;
+            let flags = kv_doctor::flags_for_repairs(&config, context.connection_flags()).await;
+            let summary = suggestion::with_flags(&report.summary(), &flags);
             context.write(terminal::wrap(&summary, terminal).as_bytes())?;
         }
         Ok(())
