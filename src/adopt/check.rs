@@ -201,8 +201,8 @@ async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
             return Err(Fault::Misconfigured(reason.into()));
         }
         None => {
-            let warning = "the peer certificate was not checked, because the peer URL does not answer. Pass its file to \
-                           `kv adopt check`";
+            let warning = "the peer certificate was not checked, because the peer URL does not answer. Check its file with \
+                           `kv adopt check FILE`";
             report.push(row("Warning", warning.into()));
         }
     }
@@ -241,7 +241,8 @@ fn file(path: &Path) -> Result<Vec<String>, Fault> {
     let needed = import::table_bytes(&database, Some(&contents));
     report.extend(estimates(&database, Some(&contents), needed, None));
 
-    let mut restore = format!("kv utl snapshot restore {} --data-dir=DIR", path.display());
+    let file = kv_text::quote_for_shell(&path.to_string_lossy());
+    let mut restore = format!("kv utl snapshot restore {file} --data-dir=DIR");
     if saved.digest().is_none() {
         let warning = "without a SHA-256, a changed byte in a key or a value goes unnoticed. A database also lacks the last \
                        writes: if you have its data directory, check that instead";

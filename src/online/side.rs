@@ -296,9 +296,10 @@ impl Side {
             .filter(|alarm| alarm.alarm() == AlarmType::Corrupt);
         let fences: Option<Vec<Fence>> = corrupt.map(Fence::of).collect();
         fences.ok_or_else(|| {
-            Stop::fatal(format!(
-                "{self} has a CORRUPT alarm: its members have different data. Repair it first:  kv doctor --endpoints={self}"
-            ))
+            let text = format!(
+                "{self} has a CORRUPT alarm: its members have different data. Repair it first:  kv doctor"
+            );
+            Stop::fatal(Failure::error(text).at_endpoint(&self.endpoint))
         })
     }
 

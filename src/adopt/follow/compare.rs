@@ -82,6 +82,6 @@ pub(crate) fn differ(source: &Side, target: &Side, what: String) -> Stop {
     Stop::fatal(format!(
         "{source} and {target} differ in {what}, so {target} cannot take over. Something else has written to it, or it \
          has missed a deletion that is compacted now. Replace it with an empty kv cluster, or with an etcd that is \
-         restored from:  kv snapshot save --format=etcd --endpoints={source}"
+         restored from:  kv snapshot save FILE --format=etcd --endpoints={source}"
     ))
 }

@@ -109,7 +109,7 @@ impl Follower {
         if source.has_compacted(revision).await? {
             return Err(Stop::fatal(format!(
                 "{target} is at revision {revision}, and {source} has compacted the changes since. Replace {target} with \
-                 an empty kv cluster, or with an etcd that is restored from:  kv snapshot save --format=etcd --endpoints={source}"
+                 an empty kv cluster, or with an etcd that is restored from:  kv snapshot save FILE --format=etcd --endpoints={source}"
             )));
         }
         compare::compare(source, target, revision).await

@@ -19,7 +19,7 @@ use kv_api::fence::{Fence, Stage};
 use kv_api::kvpb::follow_request::Step;
 use kv_base::os_text;
 use kv_client::Config;
-use kv_cmdline::{Exit, Failure};
+use kv_cmdline::{Exit, Failure, suggestion};
 use kv_net::{Dialer, tls};
 use kv_online::Context;
 use kv_online::side::{Result, Side, Stop};
@@ -85,6 +85,8 @@ impl Follow {
         let mut migration = Migration {
             from,
             to,
+            from_flags: context.connection_flags(),
+            to_flags: self.flags_of_copy(context),
             to_etcd: self.to_etcd,
             timeout: context.command_timeout()?,
             reporter: context.reporter(),
@@ -115,7 +117,19 @@ impl Follow {
         if outcome.is_err() {
             migration.clean_up().await;
         }
-        outcome
+        outcome.map_err(|failure| migration.with_credentials(failure))
+    }
+
+    /// Returns the flags with which a suggested command authenticates at the destination.
+    fn flags_of_copy(&self, context: &Context) -> String {
+        let files = [
+            ("cacert", &self.to_cacert),
+            ("cert", &self.to_cert),
+            ("key", &self.to_key),
+        ];
+        let own =
+            files.map(|(name, file)| suggestion::flag(name, file.as_deref().unwrap_or_default()));
+        suggestion::add_flags(&own.concat(), &context.connection_flags())
     }
 
     /// Returns the client configurations of the source and the destination cluster. Both have the same user, because
@@ -168,6 +182,9 @@ struct Trigger {
 struct Migration {
     from: Config,
     to: Config,
+    /// The connection flags for suggested commands.
+    from_flags: String,
+    to_flags: String,
     to_etcd: bool,
     /// How long a cut-over may block writes before it is cancelled.
     timeout: Duration,
@@ -186,6 +203,19 @@ struct Migration {
 }
 
 impl Migration {
+    /// Gives the commands that an error suggests the credentials for the cluster that it names.
+    fn with_credentials(&self, failure: Failure) -> Failure {
+        let named = &failure.connection_flags;
+        let is_named = |endpoint: &String| suggestion::flag("endpoints", endpoint) == *named;
+        let credentials = if self.to.endpoints.iter().any(is_named) {
+            &self.to_flags
+        } else {
+            &self.from_flags
+        };
+        let flags = suggestion::add_flags(named, credentials);
+        failure.with_connection_flags(flags)
+    }
+
     /// Runs the migration, and retries after temporary errors. Returns when the destination cluster has replaced the
     /// source.
     async fn run(&mut self, cut_over: &Trigger) -> Result<()> {
@@ -252,9 +282,12 @@ impl Migration {
                 self.begin(&follower, &fences).await?;
                 self.finish(&mut follower).await?;
             } else if !is_ours || !fences.is_empty() || follower.is_behind().await? {
+                let disarm =
+                    format!("env -u ETCDCTL_ENDPOINTS etcdctl alarm disarm --endpoints={source}");
+                let disarm = suggestion::add_flags(&disarm, &self.from_flags);
                 return Err(Stop::fatal(format!(
                     "{source} was replaced in an earlier cut-over, and its data may be outdated. If no other cluster \
-                     accepts its clients, put it back into service:  etcdctl alarm disarm --endpoints={source}"
+                     accepts its clients, put it back into service:  {disarm}"
                 )));
             }
             say(
@@ -291,7 +324,7 @@ impl Migration {
             Some(renewer) => renewer,
             none => none.insert(Renewer::start(&self.to)),
         };
-        renewer.wait(target).await;
+        renewer.wait(target, &self.to_flags).await;
 
         self.unfenced = Some(Fence::new(Stage::Following, source.id));
         for fence in fences {
@@ -343,7 +376,7 @@ impl Migration {
     async fn finish(&mut self, follower: &mut Follower) -> Result<()> {
         follower.drain_retired().await?;
         match self.renewer.as_mut().filter(|_| !follower.is_kv) {
-            Some(renewer) => renewer.wait(&follower.target).await,
+            Some(renewer) => renewer.wait(&follower.target, &self.to_flags).await,
             None => follower.step(Step::Open(true)).await?,
         }
         Ok(())

@@ -197,15 +197,16 @@ impl Renewer {
 
     /// Waits until each lease has been renewed after this call. A lease that expired while a CORRUPT alarm blocked
     /// writes cannot be renewed, and is revoked as soon as the alarm is cleared. Only a new leader resets its TTL.
-    pub(crate) async fn wait(&mut self, target: &Side) {
+    pub(crate) async fn wait(&mut self, target: &Side, flags: &str) {
         self.requested.send_modify(|number| *number += 1);
         let number = *self.requested.borrow();
         let mut renewed = pin!(self.renewed.wait_for(|renewal| *renewal >= number));
         if timeout(EXPIRED_AFTER, &mut renewed).await.is_err() {
-            kv_cmdline::remark(format_args!(
+            let text = format!(
                 "Cannot renew the leases of {target}: some have probably expired since the cut-over. Restart its leader, \
                  or run `kv ctl move-leader MEMBER --endpoints={target}`: a new leader resets all leases. Waiting."
-            ));
+            );
+            kv_cmdline::remark(kv_cmdline::suggestion::with_flags(&text, flags));
             renewed.await.ok();
         }
     }

@@ -13,9 +13,10 @@ use serde_json::Value;
 
 use crate::reply::Reply;
 
+/// etcdctl fails if it gets both a flag and its variable, so its command unsets the variable.
 const KEPT_FENCE: &str = "the CORRUPT alarm of a live migration stays, because both clusters could accept writes without it. \
-    To let this cluster take over, run `kv adopt follow --cut-over` with it as --to; `kv doctor` shows the stage. If the other \
-    cluster is gone for good, use etcdctl, which can be a link to kv:  etcdctl alarm disarm";
+    To let this cluster take over, run `kv adopt follow --cut-over --from=SOURCE --to=THIS_CLUSTER`; `kv doctor` shows the stage. If the other \
+    cluster is gone for good, use etcdctl, which can be a link to kv:  env -u ETCDCTL_ENDPOINTS etcdctl alarm disarm";
 
 /// Show and clear the alarms that block writes
 #[derive(Debug, Args)]

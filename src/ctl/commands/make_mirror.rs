@@ -11,7 +11,7 @@ use kv_api::mvccpb::Event;
 use kv_api::mvccpb::event::EventType;
 use kv_client::history::Keys;
 use kv_client::{Client, Kv};
-use kv_cmdline::{Exit, Failure, Voice, progress};
+use kv_cmdline::{Exit, Failure, Voice, progress, suggestion};
 use kv_net::{Dialer, tls};
 use kv_online::{Context, login};
 
@@ -91,12 +91,12 @@ impl MakeMirror {
         let source = context.client_without_timeout().await?;
         let target = Client::connect(destination).await;
         let target = target.map_err(|error| {
-            Failure::new(Exit::BadConnection, error).at_endpoint(&self.destination)
+            Failure::new(Exit::BadConnection, error).with_connection_flags(self.destination_flags())
         })?;
         let mirror = Mirror {
             source,
             target: target.with_timeout(None).kv(),
-            destination: self.destination.clone(),
+            destination_flags: self.destination_flags(),
             prefix: self.prefix.clone().into_bytes(),
             new_prefix: self.new_prefix(),
             max_ops: self.max_txn_ops.max(1) as usize,
@@ -117,6 +117,19 @@ impl MakeMirror {
             (prefix, false) => prefix,
         };
         prefix.as_bytes().to_vec()
+    }
+
+    /// Returns the flags with which a suggested command reaches the destination.
+    fn destination_flags(&self) -> String {
+        let (user, _) = login(&self.dest_user, &self.dest_password);
+        let flags = [
+            ("endpoints", &self.destination),
+            ("cacert", &self.dest_cacert),
+            ("cert", &self.dest_cert),
+            ("key", &self.dest_key),
+            ("user", &user.unwrap_or_default()),
+        ];
+        String::from_iter(flags.map(|(name, value)| suggestion::flag(name, value)))
     }
 
     fn destination(&self, context: &mut Context) -> Result<kv_client::Config, Failure> {
@@ -154,7 +167,7 @@ async fn report(copied: &AtomicU64) -> Result<(), Failure> {
 struct Mirror {
     source: Client,
     target: Kv,
-    destination: String,
+    destination_flags: String,
     prefix: Vec<u8>,
     new_prefix: Vec<u8>,
     max_ops: usize,
@@ -235,7 +248,7 @@ impl Mirror {
     }
 
     fn at_destination(&self, error: kv_client::Error) -> Failure {
-        Failure::from(error).at_endpoint(&self.destination)
+        Failure::from(error).with_connection_flags(self.destination_flags.clone())
     }
 
     async fn replay(&self, events: &[Event]) -> Result<(), Failure> {
