@@ -6,7 +6,7 @@ use clap::Args;
 use kv_client::history::{Effect, Keys, Plan, Point, Step, Target};
 use kv_client::{Client, history};
 use kv_cmdline::definition::EXPECTED;
-use kv_cmdline::{Failure, progress, terminal};
+use kv_cmdline::{Failure, progress, suggestion, terminal};
 use kv_online::Context;
 use kv_output::JsonStyle;
 use kv_text::counted;
@@ -135,10 +135,12 @@ impl Undo {
             Target::To(to) => Target::Between(to, plan.at),
             other => other,
         };
-        let mut again = command(context, &undo.keys, remainder);
-        if self.without_lease {
-            again = again.replacen("kv undo", "kv undo --without-lease", 1);
-        }
+        let command = |keys: &Keys, target| match command(context, keys, target) {
+            command if self.without_lease => suggestion::add_flags(&command, " --without-lease"),
+            command => command,
+        };
+        let again = command(&undo.keys, remainder);
+        let with_later = command(&range_of(plan, &undo.keys), Target::To(plan.to));
 
         let most = if self.dry_run {
             usize::MAX
@@ -146,7 +148,7 @@ impl Undo {
             SAMPLE_STEPS
         };
         let preview = list(client, plan, undo.target, most, output).await?
-            + &terminal::wrap(&summary(plan, most, &again), output.terminal);
+            + &terminal::wrap(&summary(plan, most, &again, &with_later), output.terminal);
         if output.is_text {
             context.write(preview.as_bytes())?;
         }
@@ -201,13 +203,19 @@ impl Undo {
 async fn last_change(client: &Client, key: &[u8]) -> Result<i64, Failure> {
     let found = history::versions(client, key, 0, 1).await?;
     let oldest = found.bounds.oldest;
-    match found.versions.first() {
-        Some(version) if version.revision > oldest => Ok(version.revision),
-        _ if oldest == 1 => Err("nothing to undo: this key has never existed".into()),
-        _ => Err(Failure::error(format!(
+    let problem = match found.versions.first() {
+        Some(version) if version.revision > oldest => return Ok(version.revision),
+        _ if oldest == 1 => "nothing to undo: this key has never existed".into(),
+        _ => format!(
             "nothing to undo: this key has not changed since revision {oldest}, and older history is compacted"
-        ))),
-    }
+        ),
+    };
+
+    let prefix = suggestion::key(key);
+    Err(Failure::error(problem).with_hint(&format!(
+        "If it is a prefix, find the revision of the change:  kv log{prefix}\n\
+         Then undo that:  kv undo --revision=REVISION --prefix{prefix}"
+    )))
 }
 
 /// Returns the heading of an undo's preview, and up to `most` keys for each kind of change.
@@ -260,8 +268,30 @@ async fn list(
     Ok(text)
 }
 
-/// Returns the last lines of an undo's preview. `again` is the command that repeats this undo.
-fn summary(plan: &Plan, most: usize, again: &str) -> String {
+/// Returns the keys that the user has named. For an undo without a key, returns the common prefix of the plan's keys,
+/// because `--to` would otherwise revert the whole cluster.
+fn range_of(plan: &Plan, named: &Keys) -> Keys {
+    let keys = || {
+        plan.steps
+            .iter()
+            .chain(&plan.skipped)
+            .map(|step| &step.key[..])
+    };
+    match (keys().min(), keys().max()) {
+        (Some(first), Some(last)) if *named == Keys::prefix(b"") => {
+            let common = first.iter().zip(last).take_while(|(a, b)| a == b).count();
+            if first == last {
+                Keys::one(first)
+            } else {
+                Keys::prefix(&first[..common])
+            }
+        }
+        _ => named.clone(),
+    }
+}
+
+/// Returns the last lines of an undo's preview. The command `again` repeats this undo, and `with_later` skips no change.
+fn summary(plan: &Plan, most: usize, again: &str, with_later: &str) -> String {
     let all = || plan.steps.iter().chain(&plan.skipped);
     if all().next().is_none() {
         return format!(
@@ -283,10 +313,7 @@ fn summary(plan: &Plan, most: usize, again: &str) -> String {
         text += "To write keys whose lease has ended, add --without-lease.\n";
     }
     if count(Effect::SkipChanged) > 0 {
-        text += &format!(
-            "To undo the later changes too, use --to={} alone.\n",
-            plan.to
-        );
+        text += &format!("To undo all later changes too:  {with_later}\n");
     }
     if let transactions @ 2.. = plan.transactions() {
         text += &format!(
