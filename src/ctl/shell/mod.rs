@@ -176,8 +176,12 @@ impl Commands {
         if let Some(password) = &self.password {
             command.env("ETCDCTL_PASSWORD", password);
         }
-        let status = command.arg("ctl").args(&self.flags).args(words).status();
-        Ok(status?.success())
+        // A suggested command begins with `kv`, and has its own flags.
+        match words.split_first() {
+            Some((first, pasted)) if first == "kv" => command.args(pasted),
+            _ => command.arg("ctl").args(&self.flags).args(&words),
+        };
+        Ok(command.status()?.success())
     }
 
     /// Runs all lines of `script`. Continues after a failed command, but then fails at the end.
