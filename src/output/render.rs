@@ -115,6 +115,11 @@ pub trait Render {
         self.table()
     }
 
+    /// The table for `-w wide`.
+    fn wide(&self) -> Grid {
+        self.table()
+    }
+
     fn protobuf(&self) -> Vec<u8> {
         Vec::new()
     }
@@ -154,7 +159,7 @@ pub fn render(
         Format::Table if terminal.is_some() => page.line(reply.brief().draw(terminal)),
         Format::Table if options.is_kv => page.line(reply.table().escaped()),
         Format::Table => page.line(reply.table()),
-        Format::Wide => page.line(reply.table().draw(terminal.map(Terminal::unlimited))),
+        Format::Wide => page.line(reply.wide().draw(terminal.map(Terminal::unlimited))),
         Format::Protobuf => page.text = reply.protobuf(),
     }
     Ok(page.text)

@@ -181,7 +181,8 @@ async fn ask(config: kv_client::Config) -> kv_client::Result<String> {
 
 async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Failure> {
     let mut status = Status::default();
-    let wants_names = context.render_options()?.terminal.is_some();
+    let wants_names =
+        context.render_options()?.terminal.is_some() || context.format()? == Format::Wide;
     for endpoint in endpoints {
         let client = context.client_of(&endpoint).await?;
         match client.maintenance().status(StatusRequest {}).await {
@@ -359,6 +360,28 @@ pub(crate) fn role(status: &StatusResponse) -> &'static str {
     }
 }
 
+/// The columns of `-w wide`. etcdctl's table lacks the first two.
+const STATUS_HEADING: &[&str] = &[
+    "ROLE",
+    "NAME",
+    "ENDPOINT",
+    "ID",
+    "VERSION",
+    "STORAGE VERSION",
+    "DB SIZE",
+    "IN USE",
+    "PERCENTAGE NOT IN USE",
+    "QUOTA",
+    "IS LEADER",
+    "IS LEARNER",
+    "RAFT TERM",
+    "RAFT INDEX",
+    "RAFT APPLIED INDEX",
+    "ERRORS",
+    "DOWNGRADE TARGET VERSION",
+    "DOWNGRADE ENABLED",
+];
+
 /// Returns the columns of an endpoint's status for the `simple` and `table` formats.
 fn cells((endpoint, status): &(String, StatusResponse)) -> Vec<String> {
     let header = status.header.unwrap_or_default();
@@ -415,25 +438,20 @@ impl Render for Status {
 
     fn table(&self) -> Grid {
         Grid {
-            heading: &[
-                "ENDPOINT",
-                "ID",
-                "VERSION",
-                "STORAGE VERSION",
-                "DB SIZE",
-                "IN USE",
-                "PERCENTAGE NOT IN USE",
-                "QUOTA",
-                "IS LEADER",
-                "IS LEARNER",
-                "RAFT TERM",
-                "RAFT INDEX",
-                "RAFT APPLIED INDEX",
-                "ERRORS",
-                "DOWNGRADE TARGET VERSION",
-                "DOWNGRADE ENABLED",
-            ],
+            heading: &STATUS_HEADING[2..],
             rows: self.answers.iter().map(cells).collect(),
+        }
+    }
+
+    fn wide(&self) -> Grid {
+        let row = |answer: &(String, StatusResponse)| {
+            let id = answer.1.header.unwrap_or_default().member_id;
+            let name = self.name(|member| member.id == id);
+            [vec![role(&answer.1).into(), name], cells(answer)].concat()
+        };
+        Grid {
+            heading: STATUS_HEADING,
+            rows: self.answers.iter().map(row).collect(),
         }
     }
 
