@@ -132,7 +132,8 @@ fn suggestion(word: &str) -> String {
     let completed = names
         .clone()
         .find(|name| word.len() > 2 && name.starts_with(word));
-    let closest = completed.or_else(|| parse::closest(word, names));
+    let closest = parse::synonym(word).or(completed);
+    let closest = closest.or_else(|| parse::closest(word, names));
     let line = closest.and_then(|closest| known.iter().find(|(name, _)| *name == closest));
     line.map_or(String::new(), |(_, line)| {
         format!("\nDid you mean `{line}`?")

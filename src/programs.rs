@@ -68,6 +68,26 @@ const ABOUT: &[(&str, &str)] = &[
     ("discovery", "Discovery service for new clusters"),
 ];
 
+/// The short forms that `kv --help` lists: the word, the command that it runs, and its description.
+const SHORT_FORMS: &[(&str, &str, &str)] = &[
+    (
+        "status",
+        "ctl endpoint status",
+        "Show the state of each member",
+    ),
+    (
+        "health",
+        "ctl endpoint health",
+        "Check the health of each member",
+    ),
+    ("backup", "ctl snapshot save", "Save all data to a file"),
+    (
+        "restore",
+        "utl snapshot restore",
+        "Create a member from a backup",
+    ),
+];
+
 /// Returns the definitions for the executable `name`. `kv` accepts its programs, and client commands without `ctl`.
 pub(crate) fn definitions(name: &str) -> Command {
     match name {
@@ -76,8 +96,9 @@ pub(crate) fn definitions(name: &str) -> Command {
         "etcdutl" => Utl::command(),
         "benchmark" => kv_bench::program(Voice::Etcd),
         _ => {
-            let programs = ABOUT.iter();
-            let programs = programs.map(|(name, about)| Command::new(*name).about(*about));
+            let short_forms = SHORT_FORMS.iter().map(|(name, _, about)| (*name, *about));
+            let programs = ABOUT.iter().copied().chain(short_forms);
+            let programs = programs.map(|(name, about)| Command::new(name).about(about));
             let questions = [
                 Command::new("completions")
                     .about("Print the completion script for a shell")
@@ -103,11 +124,20 @@ pub(crate) fn complete(name: &str, asked: &[OsString]) -> ExitCode {
         return ExitCode::FAILURE;
     };
     let typed = PartialLine::read(line);
-    let words = typed.words.get(1..).unwrap_or_default();
+    let mut words = typed.words.get(1..).unwrap_or_default().to_vec();
+    let is_kv = !NAMES[1..].contains(&name);
+
+    if is_kv
+        && words.len() > 1
+        && let Some((_, command, _)) = SHORT_FORMS.iter().find(|(word, ..)| *word == words[0])
+    {
+        words.splice(..1, command.split(' ').map(String::from));
+    }
+    let words = &words[..];
 
     // In a line such as `kv server --name`, complete only the flags of the program that the first word names.
     let program = match words {
-        [program, _, ..] if !NAMES[1..].contains(&name) => {
+        [program, _, ..] if is_kv => {
             let mut family = family().into_iter();
             family.find(|(known, _)| known == program)
         }

@@ -288,14 +288,28 @@ fn flag_error(line: &Line<'_>, error: &FlagError) -> Failure {
 
 /// Returns the known name that a misspelled word most likely stands for.
 ///
-/// Two wrong letters are allowed, and more in long names, such as `initial_advertise_peer_urls`.
+/// Two wrong letters are allowed: one in short words, and more in long ones, such as `initial_advertise_peer_urls`.
 pub fn closest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let distances = known
         .into_iter()
         .map(|name| (strsim::osa_distance(word, name), name));
     let (distance, name) = distances.min_by_key(|(distance, _)| *distance)?;
-    let allowed = (word.len() / 6).max(2);
+    let allowed = if word.len() <= 4 {
+        1
+    } else {
+        (word.len() / 6).max(2)
+    };
     (distance <= allowed && distance < word.len()).then_some(name)
+}
+
+/// Returns the command that does what `word` does in other tools.
+pub fn synonym(word: &str) -> Option<&'static str> {
+    match word {
+        "delete" | "remove" | "rm" => Some("del"),
+        "edit" => Some("put"),
+        "get" => Some("range"),
+        _ => None,
+    }
 }
 
 fn unknown_command(path: &[&Command], word: &OsStr) -> Failure {
@@ -316,7 +330,8 @@ fn unknown_command(path: &[&Command], word: &OsStr) -> Failure {
         .filter(|name| {
             let word = word.to_lowercase();
             let name = name.to_lowercase();
-            strsim::levenshtein(&word, &name) <= 2 || name.starts_with(&word)
+            let is_synonym = voice == Voice::Own && synonym(&word) == Some(&name);
+            is_synonym || strsim::levenshtein(&word, &name) <= 2 || name.starts_with(&word)
         })
         .collect();
     if !likely.is_empty() {
