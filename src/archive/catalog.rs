@@ -295,7 +295,7 @@ impl Catalog {
         let chains: Vec<&Chain> = self.chains.iter().filter(is_wanted).collect();
         match id {
             Some(id) if chains.is_empty() => Err(Error::Failed(format!(
-                "there is no chain {id}; `kv archive status` lists the chains"
+                "there is no chain {id}; `kv archive status URL` lists the chains"
             ))),
             None if chains.is_empty() && self.broken.is_empty() => Err(Error::Failed(EMPTY.into())),
             _ => Ok(chains),
@@ -392,7 +392,7 @@ impl fmt::Display for EmptyStart<'_> {
 }
 
 pub(super) const EMPTY: &str =
-    "the archive has no backup yet; check its address, and start `kv archive run`";
+    "the archive has no backup yet; check its address, and start `kv archive run URL`";
 
 /// Returns the ID for a chain that starts now.
 pub(super) fn new_id() -> String {

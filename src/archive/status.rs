@@ -113,7 +113,7 @@ pub(super) fn problems(catalog: &Catalog, max_age: Duration) -> Vec<String> {
         None => Some(EMPTY.into()),
         Some(age) => (age > max_age).then(|| {
             let age = format_duration(Duration::from_secs(age.as_secs()));
-            format!("the archive ended {age} ago; start `kv archive run`, or read its log")
+            format!("the archive ended {age} ago; start `kv archive run URL`, or read its log")
         }),
     };
     let damaged = catalog.damage().map(|reason| {

@@ -102,7 +102,7 @@ fn init(file: &str) -> Result<String, Reason> {
     let path = Path::new(file);
     if path.exists() {
         return Err(reason!(
-            "{file} already exists; choose another name, or replace the key with `kv cert rotate`"
+            "{file} already exists; choose another name, or replace the key with `kv cert rotate add FILE`"
         ));
     }
 
@@ -117,11 +117,11 @@ fn rotate(step: Step, file: &str) -> Result<String, Reason> {
     let (done, next) = match step {
         Step::Add => (
             key.add(),
-            "Then give all clients the new ca.crt from `kv cert client`, and run `kv cert rotate switch`.",
+            "Then give all clients the new ca.crt from `kv cert client NAME --cluster-key-file=FILE`, and run `kv cert rotate switch FILE`.",
         ),
         Step::Switch => (
             key.switch(),
-            "Then give all clients new certificates from `kv cert client`, and run `kv cert rotate finish`.",
+            "Then give all clients new certificates from `kv cert client NAME --cluster-key-file=FILE`, and run `kv cert rotate finish FILE`.",
         ),
         Step::Finish => (key.finish(), "They then reject the old key."),
     };
@@ -153,7 +153,7 @@ impl Client {
             .find(|(file, is_own)| !is_own && Path::new(file).exists());
         if let Some((file, _)) = foreign {
             return Err(reason!(
-                "{file} is not from `kv cert client`, and would be overwritten; choose another name, or pass --out"
+                "{file} is not from this command, and would be overwritten; choose another name, or pass --out"
             ));
         }
 

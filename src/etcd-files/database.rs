@@ -190,7 +190,7 @@ impl Database {
             Some(version) if version <= NEWEST => Ok(text),
             Some(_) => Err(Fault::Unsupported(format!(
                 "{} is from etcd {text}, but this version of kv reads the files of etcd 3.4 to 3.7; use a newer \
-                 version of kv, or copy the data from the running etcd with `kv adopt follow`",
+                 version of kv, or copy the data from the running etcd with `kv adopt follow --from=SOURCE --to=COPY`",
                 self.path().display()
             ))),
             None => Err(self.bolt.damaged(format!("invalid version \"{text}\""))),

@@ -131,7 +131,7 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
 
     report(&format!(
         "imported {} keys up to revision {} in {}. etcd's files are outdated from the first write on; to go back to \
-         etcd, use `kv utl export`",
+         etcd, use `kv utl export --data-dir=DIR --to=NEW`",
         contents.status.total_keys,
         contents.status.revision,
         format_duration(Duration::from_millis(start.elapsed().as_millis() as u64))
@@ -183,7 +183,8 @@ pub fn warnings(directory: &EtcdDirectory) -> Vec<String> {
          not after a copy",
         directory.log.last_index
     );
-    let alarm = "etcd has an active alarm, which stays active; see `kv ctl alarm list`";
+    let alarm =
+        "etcd has an active alarm, which stays active; see `kv alarm list --endpoints=THIS_MEMBER`";
 
     let all = [
         (directory.has_v2_keys, V2_WARNING.into()),

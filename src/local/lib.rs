@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueHint};
 use control::{Action, MemberState, Request, State};
-use kv_cmdline::{Failure, Voice, driver, help};
+use kv_cmdline::{Failure, Voice, driver, help, suggestion};
 use tokio::time::Instant;
 
 pub use self::process::exit_with_up;
@@ -81,8 +81,23 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(local) => local,
         Err(code) => return code,
     };
+    let flag = dir_flag(&local.dir);
+    let with_dir = |text: String| {
+        let text = text.replace("local status`", &format!("local status{flag}`"));
+        text.replace("local up`", &format!("local up{flag}`"))
+    };
+
     let outcome = driver::block_on(local.run());
-    kv_cmdline::end(Voice::Own, outcome)
+    kv_cmdline::end(Voice::Own, outcome.map_err(|failure| failure.map(with_dir)))
+}
+
+/// Returns the flag with which a suggested command selects the cluster in `dir`, after a space.
+fn dir_flag(dir: &Path) -> String {
+    if dir == Path::new(DEFAULT_DIR) {
+        String::new()
+    } else {
+        suggestion::flag("dir", &dir.to_string_lossy())
+    }
 }
 
 impl Local {

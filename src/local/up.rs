@@ -29,7 +29,7 @@ use crate::control::{Action, Answer, MemberState, Request, State};
 use crate::home::{ClusterDir, MAX_MEMBERS, Member, Options};
 use crate::log_line::LogLine;
 use crate::screen::Screen;
-use crate::{DEFAULT_DIR, control, process, status};
+use crate::{control, dir_flag, process, status};
 
 /// Capacity of the event queue: enough for a burst from all members at once, as at their start.
 const QUEUED_EVENTS: usize = 256;
@@ -321,11 +321,7 @@ impl Cluster {
         let key = key.map(|path| format!("\n    export ETCDCTL_CLUSTER_KEY_FILE={path}"));
         let key = key.unwrap_or_default();
         let dir = self.home.path();
-        let flag = if dir == Path::new(DEFAULT_DIR) {
-            String::new()
-        } else {
-            format!(" --dir={}", dir.display())
-        };
+        let flag = dir_flag(dir);
         let kept = if self.had_data {
             "\nThe members use their existing data; --fresh deletes it."
         } else {

@@ -356,7 +356,7 @@ fn unreadable_tables(fault: Fault) -> Failure {
         return fault.into();
     }
     Failure::from(fault).map(|text| {
-        format!("{text}; if this is a copy of a running member, copy it again, or use `kv snapshot save`")
+        format!("{text}; if this is a copy of a running member, copy it again, or use `kv snapshot save FILE --endpoints=MEMBER`")
     })
 }
 

@@ -152,7 +152,7 @@ impl Tls {
             match logged.as_ref().filter(|_| logged != before) {
                 Some(generations) if generations.contains(',') => warn!(
                     generations,
-                    "this member trusts two cluster keys, until it gets the file from `kv cert rotate finish`"
+                    "this member trusts two cluster keys, until it gets the file from `kv cert rotate finish FILE`"
                 ),
                 Some(generations) => info!(generations, "loaded the cluster key"),
                 None => {}

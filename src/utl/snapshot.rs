@@ -220,7 +220,7 @@ impl Restore {
         log_step("restored snapshot");
 
         if progress::is_shown(globals.voice) {
-            let data = data.display();
+            let data = kv_text::quote_for_shell(&data.to_string_lossy());
             kv_cmdline::remark(format_args!(
                 "Restored. Start `kv server` with the member's usual flags, and:  --data-dir={data}"
             ));

@@ -150,7 +150,7 @@ pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
         (Empty | EmptyLog(_), Join, Refused(why)) => Stop(why.context("cannot join")),
         (_, _, Clusters(mut found)) if found.len() == 1 => Ask(Question::Join(found.remove(0))),
         (_, _, Clusters(found)) => Wait(format!(
-            "--join leads to different clusters ({}); compare them with kv doctor, and stop the wrong one",
+            "--join leads to different clusters ({}); compare them with `kv doctor --endpoints=ALL_MEMBERS`, and stop the wrong one",
             describe(&found)
         )),
         (_, _, NoCluster(why)) => Wait(format!("no address of --join answers: {why}")),

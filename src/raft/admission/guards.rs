@@ -101,7 +101,7 @@ impl Standing {
         );
         if judge(self.situation(), Finding::Moved) == Ruling::Stop {
             return Err(Fault::Misconfigured(reason!(
-                "{mismatch}. Restore these flags, or first run this against the running cluster:  {update}"
+                "{mismatch}. Restore these flags, or first run this with the --endpoints of a running member:  {update}"
             )));
         }
         warn!("{mismatch}. Before other members can join, run:  {update}");

@@ -68,7 +68,7 @@ impl MemberChanges {
         if !is_known_address && self.distrusts_peers(node) {
             return Err(Obstacle::Rejected(format!(
                 "the peer port cannot tell a member from a client, so anyone could copy the data with --join. First run \
-                 \"kv member add {} --peer-urls={}\", or give the members a cluster key or --peer-cert-allowed-cn",
+                 `kv member add {} --peer-urls={} --endpoints=RUNNING_MEMBER`, or give the members a cluster key or --peer-cert-allowed-cn",
                 join.name,
                 join.peer_urls.join(",")
             )));

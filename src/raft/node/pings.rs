@@ -202,7 +202,7 @@ impl Node {
             "foreign-members" = ?raw(members),
             "other members belong to another cluster: they have another --initial-cluster-token, a backup was restored, \
              or members were started without their data or with --force-new-cluster. Before you delete anything, check whether the other members have \
-             your data, with `kv ctl endpoint status`. If not, stop them, and restart this member with \
+             your data, with `kv endpoint status --endpoints=OTHER_MEMBERS`. If not, stop them, and restart this member with \
              --force-new-cluster. If they do, stop this member, empty its data directory, and start it with \
              --initial-cluster-state=existing"
         );
@@ -312,7 +312,7 @@ impl Node {
             Some(error) => warn!(
                 peer,
                 error,
-                "a member answers pings, but other messages do not reach it; check the firewall and the MTU, or run `kv doctor`"
+                "a member answers pings, but other messages do not reach it; check the firewall and the MTU, or run `kv doctor --endpoints=THIS_MEMBER`"
             ),
             None => info!(peer, "the links to a member work again"),
         }

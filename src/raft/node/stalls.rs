@@ -193,7 +193,9 @@ impl Stalls {
         match now.blocked {
             blocked if blocked == before.blocked => {}
             Some(blocked) => {
-                error!("{blocked}; check the firewall and the MTU between them, or run `kv doctor`")
+                error!(
+                    "{blocked}; check the firewall and the MTU between them, or run `kv doctor --endpoints=THIS_MEMBER`"
+                )
             }
             None => info!("this member no longer waits for another one"),
         }

@@ -77,7 +77,7 @@ impl StoppedMember {
         let Some((wal, found)) = wal::Reader::open(wal, &options)? else {
             return Err(refused(
                 "its log is missing; pass the member's --wal-dir. If the log is lost, first restore member/snap/db with \
-                 `kv utl snapshot restore --skip-hash-check`. The writes of the last seconds may then be missing",
+                 `kv utl snapshot restore FILE --skip-hash-check`. The writes of the last seconds may then be missing",
             ));
         };
 

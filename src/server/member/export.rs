@@ -91,7 +91,7 @@ impl Admin {
             let mut export = Export::begin(machine).with_history_bytes(node.tables().history_bytes());
             if format != Format::Kv {
                 if has_v2_data(machine) {
-                    warn!("a snapshot in etcd's format lacks the keys and users of the v2 API; save them with `kv snapshot save`");
+                    warn!("a snapshot in etcd's format lacks the keys and users of the v2 API; save them with `kv snapshot save FILE --endpoints=THIS_MEMBER`");
                 }
 
                 let node = node.clone();

@@ -1,10 +1,9 @@
 //! The startup message for a terminal.
 
-use kv_cmdline::terminal;
 use kv_cmdline::terminal::Terminal;
+use kv_cmdline::{suggestion, terminal};
 use kv_net::Url;
 use kv_runtime::telemetry;
-use kv_text::quote_for_shell;
 
 use crate::config::Config;
 
@@ -30,23 +29,44 @@ pub(crate) fn greet(config: &Config) {
         return;
     }
 
-    let flag = match config.listen_client.first() {
-        Some(url) if url.is_secure() && config.client_tls.cluster_key.is_some() => {
-            // The certificate names the advertised host. The other terminal may be in another directory.
-            let url = config.advertise_client.first().unwrap_or(url);
-            let key = &config.cluster_key_file;
-            let key = std::path::absolute(key).unwrap_or_else(|_| key.into());
-            let key = quote_for_shell(&key.to_string_lossy());
-            format!(" --endpoints={url} --cluster-key-file={key}")
-        }
-        Some(url) if url.is_secure() || url.is_unix() => format!(" --endpoints={url}"),
-        Some(url) if url.port() != "2379" => format!(" --endpoints={}", url.address()),
-        _ => String::new(),
-    };
-    let example = format!("Try in another terminal:  kv put greeting hello{flag}\n");
+    let example = "Try in another terminal:  kv put greeting hello\n";
+    let example = suggestion::with_flags(example, &connection_flags(config));
     let example = terminal::wrap(&example, Terminal::errors());
     telemetry::tell(&format!(
         "kv {version} is listening on {addresses}. Data directory: {dir}\n{example}\
          Press Ctrl-C to stop. For the full log, start it with --log-format=json."
     ));
+}
+
+/// Returns the flags with which a command on this machine reaches the server, from any directory.
+fn connection_flags(config: &Config) -> String {
+    let Some(url) = config.listen_client.first() else {
+        return String::new();
+    };
+    let endpoints = |text: &str| suggestion::flag("endpoints", text);
+    if !url.is_secure() {
+        return match url.address() {
+            _ if url.is_unix() => endpoints(&url.to_string()),
+            "localhost:2379" | "127.0.0.1:2379" | "0.0.0.0:2379" => String::new(),
+            address => endpoints(address),
+        };
+    }
+
+    // A certificate has the advertised address, but not one such as 0.0.0.0.
+    let mut advertised = config.advertise_client.iter();
+    let url = advertised.find(|url| url.is_secure()).unwrap_or(url);
+    let tls = &config.client_tls;
+    let credentials = match &tls.cluster_key {
+        Some(key) => {
+            let path = std::path::absolute(&key.path).unwrap_or_default();
+            suggestion::flag("cluster-key-file", &path.to_string_lossy())
+        }
+        None if tls.client_cert_auth || !tls.trusted_ca.is_empty() => {
+            " --cacert=CA_FILE --cert=CERT_FILE --key=KEY_FILE".into()
+        }
+        // No CA has signed a certificate from `--auto-tls`.
+        None if config.auto_tls => " --insecure-skip-tls-verify".into(),
+        None => " --cacert=CA_FILE".into(),
+    };
+    endpoints(&url.to_string()) + &credentials
 }

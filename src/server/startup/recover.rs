@@ -69,7 +69,9 @@ pub(super) async fn run(config: &Config) -> Result<(), Fault> {
     } else if timeout(TIMEOUT, wait_for_directory(config)).await.is_ok() {
         remove_others(config, &tls).await
     } else {
-        refuse("this member runs, and has a leader or hangs; run kv doctor")
+        refuse(
+            "this member runs, and has a leader or hangs; run `kv doctor --endpoints=THIS_MEMBER`",
+        )
     };
 
     // A remaining directory has no effect without its lock.

@@ -78,7 +78,7 @@ impl ClusterKey {
         match lines.collect::<Option<Vec<Line>>>() {
             Some(lines) if !lines.is_empty() => Ok(ClusterKey { lines }),
             _ => Err(reason!(
-                "{path} is not a cluster key file, or is damaged; copy it from a member, or run `kv cert init` for a new cluster"
+                "{path} is not a cluster key file, or is damaged; copy it from a member, or run `kv cert init FILE` for a new cluster"
             )),
         }
     }
@@ -91,7 +91,7 @@ impl ClusterKey {
     /// The first step of a rotation: adds a line that is trusted, but does not sign.
     pub fn add(&mut self) -> Result<(), String> {
         let [line] = &self.lines[..] else {
-            return Err("a rotation is in progress; complete it with `kv cert rotate switch` and `kv cert rotate finish`".into());
+            return Err("a rotation is in progress; complete it with `kv cert rotate switch FILE` and `kv cert rotate finish FILE`".into());
         };
         let next = Line::generate(line.generation.saturating_add(1))?;
         self.lines.push(next);
@@ -110,7 +110,7 @@ impl ClusterKey {
         self.check_rotating()?;
         let signing = self.lines[0].generation;
         if self.lines.iter().any(|line| line.generation > signing) {
-            return Err("the old key still signs; run `kv cert rotate switch` first".into());
+            return Err("the old key still signs; run `kv cert rotate switch FILE` first".into());
         }
 
         self.lines.truncate(1);
@@ -119,7 +119,7 @@ impl ClusterKey {
 
     fn check_rotating(&self) -> Result<(), String> {
         match self.lines.len() {
-            1 => Err("no rotation is in progress; start one with `kv cert rotate add`".into()),
+            1 => Err("no rotation is in progress; start one with `kv cert rotate add FILE`".into()),
             _ => Ok(()),
         }
     }

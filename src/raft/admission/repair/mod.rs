@@ -37,7 +37,7 @@ const DIVERGED: &str = "diverged";
 
 /// What an operator does about damaged or outdated data.
 pub const REMEDY: &str = "If other members have the data, start this member with empty directories. Otherwise restore a \
-    snapshot, or save what is intact with `kv utl salvage`: see docs/guides/damage.md";
+    snapshot, or save what is intact with `kv utl salvage DATA_DIR FILE`: see docs/guides/damage.md";
 
 /// How many times to ask whether the cluster has replaced a removed member. The member that answers may lag.
 const LAG_ATTEMPTS: usize = 10;

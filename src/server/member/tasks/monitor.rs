@@ -165,6 +165,6 @@ pub(crate) async fn defragment_at_start(member: &Arc<Member>) {
     });
 
     if let Err(fault) = done.await {
-        warn!(error = %fault, "cannot defragment the storage at startup; run `kv ctl defrag` later");
+        warn!(error = %fault, "cannot defragment the storage at startup; run `kv defrag --endpoints=THIS_MEMBER` later");
     }
 }
