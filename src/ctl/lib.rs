@@ -147,7 +147,7 @@ pub fn asks_for_json(args: &[OsString]) -> bool {
 }
 
 /// Replaces an alias with its command. Under etcd's names, there are no aliases.
-fn expand_alias(root: &clap::Command, args: &[OsString]) -> Vec<OsString> {
+pub fn expand_alias(root: &clap::Command, args: &[OsString]) -> Vec<OsString> {
     let mut args = args.to_vec();
     if Voice::of_program(root) == Voice::Own
         && let Some(at) =

@@ -22,5 +22,6 @@ mod process_one;
 mod proxy;
 mod readme;
 mod security;
+mod suggestions;
 mod tls_move;
 mod values;

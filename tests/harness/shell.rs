@@ -86,8 +86,8 @@ impl Shell {
         }
     }
 
-    /// Waits until the output contains `text`, and discards the output up to its end.
-    pub fn shows(&mut self, text: &str) {
+    /// Waits until the output contains `text`, and takes the output up to its end.
+    pub fn shows(&mut self, text: &str) -> String {
         while !self.shown.contains(text) {
             match self.output.recv_timeout(Duration::from_secs(60)) {
                 Ok(bytes) => self.shown.push_str(&String::from_utf8_lossy(&bytes)),
@@ -95,7 +95,7 @@ impl Shell {
             }
         }
         let end = self.shown.find(text).unwrap_or_default() + text.len();
-        self.shown.drain(..end);
+        self.shown.drain(..end).collect()
     }
 
     pub fn types(&mut self, text: &str) {

@@ -392,7 +392,7 @@ pub(crate) fn heavy_prefix(cluster: &Cluster) -> Vec<Finding> {
             Level::Note,
             format!("Most keys begin with {prefix}"),
             format!("{keys} of {all} keys"),
-            "If this is not intended, find out who writes them:  kv top --keys\nTo see how much space they take:  kv du",
+            "If this is not intended, find the client that writes them:  kv top --keys\nTo see how much space they take:  kv du",
         )
     };
     cluster.heaviest.iter().map(report).collect()

@@ -9,7 +9,7 @@ use super::line::parse_with_units;
 use super::{Refusal, Request};
 
 /// Like [`parse_with_units`], but also accepts `--port`. Explicit flags override the addresses that it sets.
-pub(crate) fn parse_with_port(
+pub fn parse_with_port(
     args: &[String],
     environment: &[(String, String)],
 ) -> Result<Request, Refusal> {
