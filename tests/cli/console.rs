@@ -689,7 +689,11 @@ fn only_etcdctl_disarms_the_fence_of_a_migration() {
         ("kv alarm disarm", 1, "memberID:9 "),
         ("kv alarm disarm", 1, "kv adopt follow --cut-over"),
         ("kv put a 1", 1, "corrupt cluster"),
-        ("etcdctl alarm disarm", 0, "alarm:CORRUPT"),
+        (
+            r#"eval "$(kv alarm disarm 2>&1 | sed -n 's/.*:  //p')""#,
+            0,
+            "alarm:CORRUPT",
+        ),
         ("kv put a 1", 0, "OK"),
     ]);
 }
