@@ -11,3 +11,6 @@ pub fn low(size: u64) -> u64 {
 
 /// The error that a member reports in its status while its disk is low on space.
 pub const WARNING: &str = "the disk of this member is nearly full";
+
+/// The error that a member reports in its status while writes fail for a low disk, which may be that of another member.
+pub const WRITES_FAIL: &str = "writes fail, because a disk is nearly full";

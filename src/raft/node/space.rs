@@ -105,10 +105,28 @@ fn is_dispensable(node: &Node) -> bool {
     voters.iter().filter(|id| is_here(**id)).count() > voters.len() / 2
 }
 
-/// Returns true if every quorum includes another voter whose disk is low. Once those disks were full, no deletion
-/// could be committed.
+/// Returns true if every quorum includes a voter whose disk is low. Once those disks were full, no deletion could be
+/// committed.
 fn is_quorum_low(node: &Node) -> bool {
     let voters: Vec<u64> = node.raft().voter_ids().collect();
-    let low = voters.iter().filter(|id| node.peers().is_disk_low(**id));
+    let low = voters.iter().filter(|id| node.has_low_disk(**id));
     !voters.is_empty() && 2 * low.count() >= voters.len()
+}
+
+impl Node {
+    /// Returns true while writes to this member fail for lack of disk space. The leader decides that, so a follower
+    /// applies the leader's rule to the disks that its peers have reported.
+    pub fn rejects_writes_for_space(&self) -> bool {
+        let leader = self.status().leader;
+        let is_quorum_low = self.0.space.is_quorum_low.load(Ordering::Relaxed);
+        leader != 0 && (is_quorum_low || self.has_low_disk(leader))
+    }
+
+    fn has_low_disk(&self, id: u64) -> bool {
+        if id == self.identity().member_id {
+            self.is_disk_low()
+        } else {
+            self.peers().is_disk_low(id)
+        }
+    }
 }

@@ -98,6 +98,7 @@ async fn cluster_writes_while_a_majority_has_disk_space() {
     .await;
     for node in &nodes {
         put_at(node, "k", "v").await;
+        assert!(!node.rejects_writes_for_space());
     }
     for node in nodes {
         net.stop(node).await;
@@ -115,6 +116,7 @@ async fn low_leader_rejects_forwarded_puts_and_takes_the_deletions_between_them(
         make_low(&disks[at], &nodes[at]).await;
     }
     let follower = &nodes[(first + 1) % 3];
+    until("the follower knows", || follower.rejects_writes_for_space()).await;
     let commands = [put("new", "v"), delete("k"), put("new", "v")];
     let proposed = commands.map(|command| follower.propose(command, Caller::default()));
     let results = join_all(proposed).await;

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use http::{Response, StatusCode};
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::AlarmType;
+use kv_base::disk_space;
 use kv_metrics as metrics;
 use kv_raft::Stall;
 use tracing::{debug, warn};
@@ -154,20 +155,23 @@ fn check_progress(member: &Member, is_serializable: bool) -> Result<(), Stall> {
     }
 }
 
-/// Serves `/health`.
+/// Serves `/health`. With `quiet`, which kv's own tools pass, a failure is not logged.
 pub(crate) async fn health(member: Option<&Member>, query: &str) -> Response<Body> {
-    let reason = unhealthy_reason(member, query).await;
-    let Some(reason) = reason else {
+    let Some((reason, cause)) = unhealthy_reason(member, query).await else {
         metrics::HEALTH_SUCCESS.inc();
         return answer(StatusCode::OK, TEXT, r#"{"health":"true","reason":""}"#);
     };
 
+    if parameters(query, "quiet").next().is_none() {
+        warn!(reason, "serving /health false{cause}");
+    }
     metrics::HEALTH_FAILURES.inc();
     let text = serde_json::json!({"health": "false", "reason": reason});
     super::error(StatusCode::SERVICE_UNAVAILABLE, &text.to_string())
 }
 
-async fn unhealthy_reason(member: Option<&Member>, query: &str) -> Option<String> {
+/// Returns the reason for the page, and the end of the message for the log.
+async fn unhealthy_reason(member: Option<&Member>, query: &str) -> Option<(String, &'static str)> {
     let excluded: Vec<&str> = parameters(query, "exclude").collect();
     let alarms = member.map(|member| member.data.alarms());
     for alarm in alarms.unwrap_or_default() {
@@ -177,39 +181,49 @@ async fn unhealthy_reason(member: Option<&Member>, query: &str) -> Option<String
             _ => "UNKNOWN",
         };
         if !excluded.contains(&kind) {
-            warn!(alarm = kind, "serving /health false due to an alarm");
-            return Some(format!("ALARM {kind}"));
+            return Some((format!("ALARM {kind}"), " due to an alarm"));
         }
+    }
+
+    // A full disk raises no alarm, but has the same effect on clients.
+    let is_full = member.is_some_and(|member| member.node.rejects_writes_for_space());
+    if is_full && !excluded.contains(&"NOSPACE") {
+        let reason = format!("NOSPACE:{}", disk_space::WRITES_FAIL);
+        return Some((reason, "; a disk is nearly full"));
     }
 
     let is_serializable = parameters(query, "serializable").next() == Some("true");
     if let Some(Err(stall)) = member.map(|member| check_progress(member, is_serializable)) {
-        warn!(error = %stall, "serving /health false; this member is stalled");
-        return Some(format!("STALLED:{stall}"));
+        return Some((format!("STALLED:{stall}"), "; this member is stalled"));
     }
     if is_serializable {
         return None;
     }
 
     if let Some(damage) = member.and_then(|member| member.admin.damage()) {
-        return Some(format!("DAMAGED:{damage}"));
+        return Some((
+            format!("DAMAGED:{damage}"),
+            "; this member has damaged data",
+        ));
     }
     let Some(member) = member.filter(|member| member.node.has_leader()) else {
-        warn!("serving /health false; no leader");
-        return Some("RAFT NO LEADER".to_string());
+        return Some(("RAFT NO LEADER".into(), "; no leader"));
     };
     if let Some(blocked) = member.node.blocked() {
-        warn!(error = %blocked, "serving /health false; a link to another member is broken");
-        return Some(format!("BLOCKED:{blocked}"));
+        return Some((
+            format!("BLOCKED:{blocked}"),
+            "; a link to another member is broken",
+        ));
     }
     if !member.node.has_vote(member.identity().member_id) && !member.node.is_learner() {
-        warn!("serving /health false; this member has no vote yet");
-        return Some("NO VOTE".to_string());
+        return Some(("NO VOTE".into(), "; this member has no vote yet"));
     }
 
     let error = member.node.read_index().await.err()?;
-    warn!(error = %error, "serving /health false; the linearizable read failed");
-    Some(format!("RANGE ERROR:{error}"))
+    Some((
+        format!("RANGE ERROR:{error}"),
+        "; the linearizable read failed",
+    ))
 }
 
 #[cfg(test)]

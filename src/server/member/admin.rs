@@ -70,6 +70,9 @@ impl Admin {
         if node.is_disk_low() {
             response.errors.push(disk_space::WARNING.into());
         }
+        if node.rejects_writes_for_space() {
+            response.errors.push(disk_space::WRITES_FAIL.into());
+        }
 
         StatusResponse {
             version: VERSION.to_string(),
