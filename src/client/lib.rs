@@ -165,6 +165,7 @@ pub struct Client {
     dial_timeout: Duration,
     timeout: Option<Duration>,
     require_leader: bool,
+    is_probe: bool,
     token: Option<MetadataValue<Ascii>>,
     namespace: Namespace,
     meter: Option<Meter>,
@@ -185,6 +186,7 @@ impl Client {
             dial_timeout: config.dial_timeout,
             timeout: config.request_timeout,
             require_leader: false,
+            is_probe: false,
             token: None,
             namespace: Namespace::default(),
             meter: None,
@@ -233,10 +235,16 @@ impl Client {
         let serving = members.members.into_iter();
         let serving = serving.filter(|member| !member.name.is_empty() && !member.is_learner);
         let endpoints: Vec<String> = serving.flat_map(|member| member.client_urls).collect();
-        if !endpoints.is_empty() {
-            self.channel.set_endpoints(&endpoints);
-        }
+        self.set_endpoints(&endpoints);
         Ok(())
+    }
+
+    /// Replaces the endpoints of this client and its clones, unless `endpoints` is empty. All of them get the
+    /// credentials.
+    pub fn set_endpoints(&self, endpoints: &[String]) {
+        if !endpoints.is_empty() {
+            self.channel.set_endpoints(endpoints);
+        }
     }
 
     /// Returns a clone with a different timeout for each call.
@@ -251,6 +259,15 @@ impl Client {
     pub fn with_required_leader(&self) -> Client {
         Client {
             require_leader: true,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a clone for calls that check a member, and may well be denied. A member does not log that, unless the
+    /// call asks for data or for a change.
+    pub fn as_probe(&self) -> Client {
+        Client {
+            is_probe: true,
             ..self.clone()
         }
     }
@@ -335,6 +352,7 @@ impl Client {
         CallOptions {
             deadline: None,
             require_leader: self.require_leader,
+            is_probe: self.is_probe,
             token: self.token.clone(),
             meter: self.meter.clone(),
             snapshot_format: None,

@@ -6,7 +6,6 @@ use std::time::Duration;
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode};
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::RangeRequest;
 use kv_client::{Client, Config, Keys};
 use kv_metrics as metrics;
 use kv_net::RequestBody;
@@ -70,7 +69,7 @@ impl Pages {
                 self.measure();
                 answer(StatusCode::OK, EXPOSITION, metrics::proxy_text())
             }
-            "/health" => health(check(&self.client).await),
+            "/health" => health(check(&self.client).await.map(drop)),
             "/proxy/health" => health(self.check_itself().await),
             _ => answer(StatusCode::NOT_FOUND, TEXT, "404 page not found\n"),
         }
@@ -133,7 +132,10 @@ impl Pages {
     async fn check_itself(&self) -> Result<(), String> {
         let config = self.itself.clone().ok_or("no connection to proxy")?;
         let client = Client::connect(config).await.map_err(health_error)?;
-        check(&client).await?;
+        if !check(&client).await? {
+            // The watch would be denied too.
+            return Ok(());
+        }
 
         let watch = client.watch();
         let created = watch.create(Keys::one(b"a").watch_from(0));
@@ -149,13 +151,13 @@ fn is_below(path: &str, page: &str) -> bool {
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Checks the cluster's health by reading a key. A permission error also counts as healthy.
-async fn check(client: &Client) -> Result<(), String> {
-    let request = RangeRequest::one("a");
-    let client = client.with_timeout(Some(READ_TIMEOUT));
+/// Checks the cluster's health by reading a key. A permission error also counts as healthy, and returns false.
+async fn check(client: &Client) -> Result<bool, String> {
+    let request = Keys::one(b"a").count_at(0);
+    let client = client.as_probe().with_timeout(Some(READ_TIMEOUT));
     match client.kv().range(request).await {
         Err(error) if !is_not_allowed(&error) => Err(health_error(error)),
-        _ => Ok(()),
+        result => Ok(result.is_ok()),
     }
 }
 

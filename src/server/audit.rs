@@ -27,7 +27,11 @@ const DENIALS_PER_MINUTE: u64 = 60;
 const TEXT_BYTES: usize = 512;
 
 /// The start of the current minute, the denials that were logged in it, and those left out since the last line.
-static DENIALS: Mutex<(Option<Instant>, u64, u64)> = Mutex::new((None, 0, 0));
+type Budget = Mutex<(Option<Instant>, u64, u64)>;
+
+/// Failed logins have their own budget, so that a client without a permission cannot hide guesses of passwords.
+static FAILED_LOGINS: Budget = Mutex::new((None, 0, 0));
+static OTHER_DENIALS: Budget = Mutex::new((None, 0, 0));
 
 /// The line for one request. It is written when it is dropped, because a cancelled change may still be applied.
 pub(crate) struct Entry {
@@ -52,9 +56,17 @@ impl Entry {
         self.result = Some(result.into());
     }
 
-    pub(crate) fn deny(mut self, result: &str) {
+    pub(crate) fn deny(self, result: &str) {
+        self.log_denial(&OTHER_DENIALS, result);
+    }
+
+    pub(crate) fn deny_login(self, result: &str) {
+        self.log_denial(&FAILED_LOGINS, result);
+    }
+
+    fn log_denial(mut self, budget: &Budget, result: &str) {
         self.result = None;
-        if let Some(suppressed) = admit_denial() {
+        if let Some(suppressed) = admit_denial(budget) {
             warn!("" = ?self.fields, result, suppressed, "denied a request");
         }
     }
@@ -69,8 +81,8 @@ impl Drop for Entry {
 }
 
 /// Counts a denial. If it may be logged, returns the number of denials that were left out before it.
-fn admit_denial() -> Option<u64> {
-    let (start, logged, suppressed) = &mut *DENIALS.lock();
+fn admit_denial(budget: &Budget) -> Option<u64> {
+    let (start, logged, suppressed) = &mut *budget.lock();
     if start.is_none_or(|start| start.elapsed() >= Duration::from_secs(60)) {
         *start = Some(Instant::now());
         *logged = 0;
@@ -103,9 +115,10 @@ pub(crate) fn begin(call: &Call, method: Method, message: &[u8]) -> Option<Box<E
 /// Logs the result of a call that has an `entry`, or that was denied.
 pub(crate) fn end(entry: Option<Box<Entry>>, call: &Call, method: Method, error: Option<&Status>) {
     match (entry, error) {
-        (Some(entry), Some(error)) if is_denial(StatusKind::of(error)) => {
-            entry.deny(error.message())
-        }
+        (Some(entry), Some(error)) if is_denial(StatusKind::of(error)) => match method {
+            Method::Authenticate => entry.deny_login(error.message()),
+            _ => entry.deny(error.message()),
+        },
         (Some(entry), _) if entry.result.is_some() => {
             entry.finish(error.map_or("ok", Status::message))
         }
@@ -125,7 +138,7 @@ pub(crate) fn refusal(call: &Call, method: Method, error: &Error) {
 }
 
 fn log_denial(call: &Call, method: Method, kind: StatusKind, error: &str) {
-    if !is_denial(kind) {
+    if !is_denial(kind) || call.is_probe {
         return;
     }
 
@@ -137,6 +150,20 @@ fn log_denial(call: &Call, method: Method, kind: StatusKind, error: &str) {
         name => name.into(),
     };
     Entry::new(&call.remote, &user, method.name(), "").deny(error);
+}
+
+/// Returns true if a call may be marked as a probe, whose denial is not logged.
+///
+/// An idle proxy asks each member for its status twice a second, without a user. Such lines would hide real denials.
+/// But any client can set the mark, so it counts only for calls that change nothing, and return no key or value.
+pub(crate) fn may_be_probe(method: Method, message: &[u8]) -> bool {
+    use Method::*;
+    match method {
+        Status | MemberList | HashKv | AuthStatus | UserList => true,
+        Alarm => AlarmRequest::decode(message).is_ok_and(|alarm| alarm == AlarmRequest::default()),
+        Range => RangeRequest::decode(message).is_ok_and(|range| range.count_only),
+        _ => false,
+    }
 }
 
 /// Returns the name of the user with these credentials, if that is known without waiting.

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use ::kv_client::{Client, Config};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::*;
 use kv_net::rpc::Method;
@@ -119,6 +120,11 @@ async fn changes_and_denials_are_logged_with_their_user_and_without_secrets() {
                 .is_err()
         );
     }
+    let guess = login("reader", "a wrong guess").encode_to_vec();
+    let guessed = caller("nobody").call(Method::Authenticate, guess).await;
+    assert!(guessed.is_err());
+    expect(server, DENIAL, &format!("Authenticate||reader|{failed}"));
+
     // The log keeps the order, so this line follows all denials.
     world.ask(Method::AuthDisable, AuthDisableRequest {}).await;
     expect(server, CHANGE, "AuthDisable||root|ok");
@@ -132,6 +138,23 @@ async fn changes_and_denials_are_logged_with_their_user_and_without_secrets() {
         .filter_map(|caller| caller.token.as_deref());
     for secret in tokens.chain([PASSWORD, "a wrong guess"]) {
         assert!(!log.contains(secret), "{secret} is in the log:\n{log}");
+    }
+}
+
+#[tokio::test]
+async fn mark_of_a_probe_hides_no_denied_read_or_write() {
+    let world = World::new().await;
+    let config = Config::new([world.server.client_url()]);
+    let client = Client::connect(config).await.expect("a client");
+    let probe = client.as_probe();
+
+    assert!(probe.maintenance().status(StatusRequest {}).await.is_err());
+    assert!(client.maintenance().status(StatusRequest {}).await.is_err());
+    assert!(probe.kv().range(RangeRequest::one("a")).await.is_err());
+    assert!(probe.kv().put(put("a", 0, false)).await.is_err());
+    for action in ["Put", "Range", "Status"] {
+        let line = format!("{action}|||etcdserver: user name is empty");
+        expect(&world.server, DENIAL, &line);
     }
 }
 
@@ -150,6 +173,10 @@ fn v2_changes_and_denials_are_logged() {
         right,
         r#"{"role":"app"}"#,
     );
+    // Other denials do not crowd out the wrong password.
+    for _ in 0..70 {
+        v2::ask(&server, "GET /v2/auth/users", "");
+    }
     request(&server, "GET /v2/keys/a", wrong, "");
     expect(&server, CHANGE, "PUT|/v2/auth/users/root||ok");
     expect(&server, CHANGE, "PUT|/v2/auth/roles/app|root|ok");

@@ -75,6 +75,8 @@ pub(crate) struct CallOptions {
     pub(crate) deadline: Option<Instant>,
     /// If true, the call fails instead of waiting when the server has no leader.
     pub(crate) require_leader: bool,
+    /// See [`Client::as_probe`](crate::Client::as_probe).
+    pub(crate) is_probe: bool,
     /// An auth token to send instead of the token from the client's own login.
     pub(crate) token: Option<MetadataValue<Ascii>>,
     pub(crate) meter: Option<Meter>,
@@ -276,6 +278,9 @@ impl Channel {
         );
         if options.require_leader {
             metadata.insert("hasleader", MetadataValue::from_static("true"));
+        }
+        if options.is_probe {
+            metadata.insert(kv_net::rpc::head::PROBE, MetadataValue::from_static("true"));
         }
         if let Some(format) = options.snapshot_format {
             metadata.insert(

@@ -98,6 +98,7 @@ async fn probe(channel: &Channel, node: &Node, connection: Connection) -> Probe 
         token: channel.probe_token.token(),
         // A member that cannot follow its leader still names it in its status, but rejects such a call.
         require_leader: true,
+        is_probe: true,
         ..CallOptions::default()
     };
     let request = StatusRequest {};

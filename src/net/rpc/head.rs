@@ -23,6 +23,9 @@ const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// Chooses the format of a snapshot: `kv` or `etcd`.
 pub const SNAPSHOT_FORMAT: &str = "kv-snapshot-format";
 
+/// Marks a call with which one of kv's own tools checks a member. A denial is an expected result of such a call.
+pub const PROBE: &str = "kv-probe";
+
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
 /// Returns true if the content type is that of gRPC.

@@ -39,6 +39,8 @@ pub(crate) struct Call {
     /// The client's user. It is anonymous until [`Call::authorize`] has run.
     pub(crate) who: Who,
     pub(crate) deadline: Option<Instant>,
+    /// True if a denial is not logged: see [`audit::may_be_probe`](crate::audit::may_be_probe).
+    pub(crate) is_probe: bool,
     /// Memory that is reserved for the response.
     pub(crate) memory: Charge,
 }
@@ -56,6 +58,7 @@ impl Call {
             credentials: Credentials::new(headers, Some(remote)),
             who: Who::Anonymous,
             deadline,
+            is_probe: false,
             memory: remote.account().charge(Kind::Responses),
         }
     }
@@ -68,6 +71,7 @@ impl Call {
             credentials: self.credentials.clone(),
             who: self.who.clone(),
             deadline: self.deadline,
+            is_probe: false,
             memory: self.account().charge(Kind::Responses),
         }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -77,6 +78,13 @@ pub(crate) struct Login {
     pub(crate) client: Arc<Account>,
     /// The connection, whose calls count for the user once that is verified. `None` for a call of the v3 API.
     pub(crate) remote: Option<Arc<Remote>>,
+    pub(crate) password_check: Arc<PasswordCheck>,
+}
+
+/// Tells the log whether a request was denied for its password, or for a missing permission.
+#[derive(Default)]
+pub(crate) struct PasswordCheck {
+    pub(crate) has_failed: AtomicBool,
 }
 
 pub(crate) enum Claim {
@@ -119,6 +127,7 @@ impl Login {
             v3,
             client,
             remote: None,
+            password_check: Arc::default(),
         }
     }
 
@@ -147,6 +156,9 @@ impl Login {
                 let checked = passwords
                     .check(&self.client, password.clone(), secret)
                     .await;
+
+                let has_failed = &self.password_check.has_failed;
+                has_failed.store(!checked, Ordering::Relaxed);
 
                 // The check can wait for a long time. The user may have been changed or deleted meanwhile.
                 let user = find_user(member, user).filter(|user| user.password == hash);

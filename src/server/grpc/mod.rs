@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, Request, Response};
+use http::{HeaderMap, HeaderName, Request, Response};
 use kv_api::Answer;
 use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Detailed, Unlisted};
@@ -50,6 +50,9 @@ type Result<T, E = Status> = std::result::Result<T, E>;
 
 /// An error that occurred while reading a request body.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// A name that is parsed already makes the lookup cheap, which every unary call pays for.
+const PROBE: HeaderName = HeaderName::from_static(head::PROBE);
 
 /// Extracts the response from the state machine's reply to a command. Panics if the reply is not `$variant`, which
 /// would be a bug.
@@ -111,6 +114,7 @@ impl Grpc {
             self.begin(method, &headers, timeout, remote).await?;
         let encoding = Encoding::of(&headers);
         let deadline = call.deadline;
+        let is_marked = headers.contains_key(PROBE);
         drop(headers);
 
         let answered = pin!(async {
@@ -126,6 +130,7 @@ impl Grpc {
 
             let held = call.credentials.bytes() + message.len();
             charge.set(call_bytes(held));
+            call.is_probe = is_marked && audit::may_be_probe(method, &message);
             authorize(&mut call, method, &message, &mut charge).await?;
 
             let entry = audit::begin(&call, method, &message);

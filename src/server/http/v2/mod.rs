@@ -17,6 +17,7 @@ pub(crate) mod registry;
 mod stats;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
@@ -67,6 +68,8 @@ pub(crate) async fn route(
 ) -> Response<Body> {
     request.extensions_mut().insert(remote.clone());
     let login = Login::of(&request);
+    let password_check = login.password_check.clone();
+    request.extensions_mut().insert(password_check.clone());
     let method = request.method().clone();
     let entry = || Entry::new(&remote, &login.name(member), method.as_str(), path);
     let is_admin = path.starts_with("/v2/auth/") || path.starts_with("/v2/members");
@@ -76,7 +79,12 @@ pub(crate) async fn route(
     let response = dispatch(member, request, path).await;
     let status = response.status();
     if status == StatusCode::UNAUTHORIZED {
-        change.unwrap_or_else(entry).deny(status.as_str());
+        let entry = change.unwrap_or_else(entry);
+        if password_check.has_failed.load(Ordering::Relaxed) {
+            entry.deny_login(status.as_str());
+        } else {
+            entry.deny(status.as_str());
+        }
     } else if let Some(change) = change {
         change.finish(if status.is_success() {
             "ok"

@@ -54,6 +54,7 @@ impl Login {
         let header = request.headers().get(header::AUTHORIZATION);
         Login {
             remote: request.extensions().get().cloned(),
+            password_check: request.extensions().get().cloned().unwrap_or_default(),
             ..Login::new(header, v3, account(request))
         }
     }
