@@ -94,17 +94,11 @@ impl Dialer {
         self.tls.certificate()
     }
 
-    /// Returns the certificate that a server presents, valid or not. Before TLS 1.3, this fails if the server requires
-    /// a client certificate and this dialer has none.
+    /// Returns the certificate that a server presents, valid or not. This needs no client certificate.
     pub async fn inspect(&self, to: &Target) -> io::Result<Summary> {
         let stream = Stream::connect(&to.address, self.from).await?;
-        let unverified = Arc::new(self.tls.unverified());
-        let host = to.address.host();
-        let stream = unverified.connect(stream, &host, false).await?;
-
-        let chain = stream.get_ref().1.peer_certificates();
-        let chain = chain.ok_or_else(|| io::Error::other("no certificate"))?;
-        Summary::of(chain).map_err(io::Error::other)
+        let chain = self.tls.fetch_chain(stream, &to.address.host()).await?;
+        Summary::of(&chain).map_err(io::Error::other)
     }
 
     /// Opens a connection for HTTP/2 or HTTP/1.1.

@@ -9,9 +9,9 @@ use std::task::Poll;
 use std::time::SystemTime;
 
 use kv_base::{Reason, reason};
-use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, ProtocolVersion};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, ClientConnection, ProtocolVersion};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::Instant;
 use tokio_rustls::{TlsConnector, TlsStream, client};
 
@@ -49,12 +49,59 @@ impl Connector {
         &self.options
     }
 
-    /// Returns a copy that accepts any server certificate.
-    pub(crate) fn unverified(&self) -> Connector {
-        Connector::new(Options {
+    /// Returns the certificates of the server `host`, without verifying them.
+    ///
+    /// The handshake is abandoned as soon as they have arrived. A peer port would otherwise reject this client's
+    /// certificate, and log a warning that points to a fault between the members.
+    pub(crate) async fn fetch_chain(
+        &self,
+        mut stream: impl AsyncRead + AsyncWrite + Unpin,
+        host: &str,
+    ) -> io::Result<Vec<CertificateDer<'static>>> {
+        let unverified = Connector::new(Options {
             skip_verify: true,
             ..self.options.clone()
-        })
+        });
+        let failed = |error: rustls::Error| {
+            let kind = io::ErrorKind::InvalidData;
+            let error = io::Error::new(kind, error);
+            let mismatch = None;
+            io::Error::new(kind, errors::Handshake { error, mismatch })
+        };
+        let config = unverified.loaded()?.http1.clone();
+        let mut session = ClientConnection::new(config, self.server_name(host)?).map_err(failed)?;
+
+        let mut bytes = Vec::new();
+        loop {
+            if let Some(chain) = session.peer_certificates() {
+                return Ok(chain.to_vec());
+            }
+
+            bytes.clear();
+            while session.wants_write() {
+                session.write_tls(&mut bytes)?;
+            }
+            stream.write_all(&bytes).await?;
+
+            bytes.clear();
+            if stream.read_buf(&mut bytes).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            let mut unread = &bytes[..];
+            while !unread.is_empty() && session.read_tls(&mut unread)? > 0 {
+                session.process_new_packets().map_err(failed)?;
+            }
+        }
+    }
+
+    /// Returns the name that the certificate of the server `host` must have.
+    fn server_name(&self, host: &str) -> io::Result<ServerName<'static>> {
+        let host = match &self.options.server_name[..] {
+            "" => host,
+            name => name,
+        };
+        ServerName::try_from(host.to_string())
+            .map_err(|_| io::Error::other(errors::InvalidName(host.into())))
     }
 
     fn loaded(&self) -> Result<Arc<LoadedClient>, Reason> {
@@ -88,13 +135,7 @@ impl Connector {
         host: &str,
         http2: bool,
     ) -> io::Result<Box<TlsStream<S>>> {
-        let host = match &self.options.server_name[..] {
-            "" => host,
-            name => name,
-        };
-        let name = ServerName::try_from(host.to_string())
-            .map_err(|_| io::Error::other(errors::InvalidName(host.into())))?;
-
+        let name = self.server_name(host)?;
         let own = self.clone();
         let is_member = self
             .options
