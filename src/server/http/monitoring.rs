@@ -1,10 +1,12 @@
 //! Serves `/metrics` for Prometheus, and Go's expvar variables.
 
+use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use kv_api::etcdserverpb::AlarmType;
 use kv_metrics as metrics;
+use kv_net::Url;
 use kv_overload::{Account, Workers};
 use kv_runtime::resource_usage;
 use parking_lot::Mutex;
@@ -125,7 +127,7 @@ fn measure(member: &Member) {
         ("client", &config.client_tls, &config.listen_client),
         ("peer", &config.peer_tls, &config.listen_peer),
     ] {
-        let is_required = tls.requires_certificate() && urls.iter().all(kv_net::Url::is_secure);
+        let is_required = tls.requires_certificate() && urls.iter().all(Url::is_secure);
         metrics::REQUIRES_CERTIFICATE
             .with_label_values(&[port])
             .set(is_required.into());
@@ -145,6 +147,16 @@ fn measure(member: &Member) {
     metrics::IS_LEARNER.set(i64::from(status.is_learner));
     member.admin.measure();
 
+    metrics::PEER_URL_MISMATCH.reset();
+    if let Some(own) = member.node.cluster().member(status.id)
+        && let Some(urls) =
+            correct_peer_urls(&own.peer_urls, &config.advertise_peer, &config.listen_peer)
+    {
+        metrics::PEER_URL_MISMATCH
+            .with_label_values(&[&urls])
+            .set(1);
+    }
+
     metrics::ALARMS.reset();
     for alarm in member.data.alarms() {
         let member = format!("{:x}", alarm.member_id);
@@ -160,6 +172,43 @@ fn measure(member: &Member) {
     }
 }
 
+/// Returns the peer URLs that the member list should have, if this member serves none of the `listed` ones.
+///
+/// After `member update` with a wrong URL, the open connections keep working, so only the member itself can notice it.
+/// A listed URL counts as served if the flags advertise it, as behind NAT, or if it may lead to a listener.
+fn correct_peer_urls(listed: &[String], advertised: &[Url], listeners: &[Url]) -> Option<String> {
+    let ip = |url: &Url| {
+        url.host()
+            .parse()
+            .ok()
+            .filter(|ip: &IpAddr| !ip.is_unspecified())
+    };
+    let may_reach = |url: &Url, listener: &Url| {
+        let is_other_ip = ip(url).zip(ip(listener)).is_some_and(|(a, b)| a != b);
+        url.is_secure() == listener.is_secure() && url.port() == listener.port() && !is_other_ip
+    };
+    let is_served = |url: &Url| {
+        advertised.contains(url) || listeners.iter().any(|listener| may_reach(url, listener))
+    };
+
+    let listed = Vec::from_iter(listed.iter().flat_map(|url| Url::parse(url)));
+    let first = listed.first().filter(|_| !listed.iter().any(is_served))?;
+
+    // Only the first start needs `--initial-advertise-peer-urls`, so the flag may be back at its default.
+    if advertised.iter().all(Url::is_local) && !listeners.iter().all(Url::is_local) {
+        let listener = listeners.iter().find(|listener| !listener.is_local())?;
+        let host = ip(listener).map_or(first, |_| listener).address();
+        let host = host.rsplit_once(':')?.0;
+        let scheme = if listener.is_secure() {
+            "https"
+        } else {
+            "http"
+        };
+        return Some(format!("{scheme}://{host}:{}", listener.port()));
+    }
+    Some(Vec::from_iter(advertised.iter().map(Url::to_string)).join(","))
+}
+
 fn gzip(text: &[u8]) -> Vec<u8> {
     use std::io::Write;
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
@@ -167,4 +216,34 @@ fn gzip(text: &[u8]) -> Vec<u8> {
         .write_all(text)
         .and_then(|()| encoder.finish())
         .expect("writing to a Vec cannot fail")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listed_peer_url_is_wrong_only_if_it_cannot_reach_this_member() {
+        let (own, any, default) = (
+            "http://10.0.0.1:2380",
+            "http://0.0.0.0:2380",
+            "http://localhost:2380",
+        );
+        let cases = [
+            // Columns: listed, advertised, listener, correction.
+            (own, own, own, None),
+            ("http://name:2380", own, own, None),
+            (own, default, any, None),
+            ("https://nat:9", "https://nat:9", any, None),
+            ("https://10.0.0.1:2380", own, own, Some(own)),
+            ("http://10.0.0.1:2379", own, any, Some(own)),
+            ("http://10.0.0.2:2380", own, own, Some(own)),
+            ("https://10.0.0.1:9", default, any, Some(own)),
+        ];
+        for (listed, advertised, listener, wanted) in cases {
+            let parse = |url| [Url::parse(url).expect("a URL")];
+            let found = correct_peer_urls(&[listed.into()], &parse(advertised), &parse(listener));
+            assert_eq!(found.as_deref(), wanted, "{listed} {advertised} {listener}");
+        }
+    }
 }
