@@ -19,6 +19,15 @@ groups:
           summary: "Only {{ $value }} members of {{ $labels.job }} are up: the cluster has lost its majority, or will lose it with the next failure"
           description: "Start the other members, or replace them: docs/guides/members.md"
 
+      # Clusters can share their ID, but not their incarnation. A member reports 0 until it has joined.
+      - alert: TwoClusters
+        expr: count by (job) (count by (job, incarnation) (kv_cluster_incarnation{incarnation!="0"})) > 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The members of {{ $labels.job }} belong to {{ $value }} different clusters"
+          description: "Delete nothing: each may have writes that the other lacks. Run kv doctor with all members in --endpoints: docs/guides/outage.md"
+
       - alert: WritesFail
         expr: rate(etcd_server_proposals_failed_total[2m]) > 0
         for: 3m  # longer than the window, so that one election does not raise it
