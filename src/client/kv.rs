@@ -1,5 +1,6 @@
 //! The client for the KV service. It applies the client's namespace to all keys.
 
+use futures_util::future::BoxFuture;
 use kv_api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
@@ -14,16 +15,23 @@ use crate::{Client, Responses, Result};
 pub struct Kv(pub(super) Client);
 
 impl Kv {
-    pub async fn range(&self, mut request: RangeRequest) -> Result<RangeResponse> {
-        let namespace = &self.0.namespace;
-        namespace.prefix_range(&mut request.key, &mut request.range_end);
-        let mut response: RangeResponse = self.0.unary(Method::Range, &request).await?;
-        namespace.strip_all(&mut response.kvs);
-        Ok(response)
+    /// The future is boxed, so that the code that decodes the keys is compiled and optimized in this crate.
+    pub fn range(&self, mut request: RangeRequest) -> BoxFuture<'_, Result<RangeResponse>> {
+        Box::pin(async move {
+            let namespace = &self.0.namespace;
+            namespace.prefix_range(&mut request.key, &mut request.range_end);
+            let mut response: RangeResponse = self.0.unary(Method::Range, &request).await?;
+            namespace.strip_all(&mut response.kvs);
+            Ok(response)
+        })
     }
 
     /// Like [`Kv::range`], but the server streams the result in chunks, which are merged here.
-    pub async fn range_stream(&self, mut request: RangeRequest) -> Result<RangeResponse> {
+    pub fn range_stream(&self, request: RangeRequest) -> BoxFuture<'_, Result<RangeResponse>> {
+        Box::pin(self.merge_stream(request))
+    }
+
+    async fn merge_stream(&self, mut request: RangeRequest) -> Result<RangeResponse> {
         let namespace = &self.0.namespace;
         namespace.prefix_range(&mut request.key, &mut request.range_end);
         let mut pieces: Responses<RangeStreamResponse> = (self.0.channel)

@@ -3,6 +3,7 @@
 //! A result that has etcd's formats implements [`Render`]. A command that reports in sentences uses a [`Reporter`].
 //! [`TableStyle`] is for the tables that only `kv` has.
 
+mod range;
 mod render;
 mod reporter;
 mod tables;

@@ -1,6 +1,7 @@
 //! Renders replies in each `--write-out` format.
 
 use std::fmt::Display;
+use std::io::Write;
 
 use kv_api::etcdserverpb::ResponseHeader;
 use kv_api::json;
@@ -10,6 +11,7 @@ use kv_cmdline::terminal::{Colour, Terminal, escaped};
 use kv_cmdline::{Failure, Format, Grid};
 use kv_text::{go, human_size};
 use prost::Message;
+use serde::Serialize;
 use serde_json::Value;
 
 /// Output options other than the format.
@@ -36,7 +38,7 @@ pub struct JsonStyle {
 }
 
 impl JsonStyle {
-    fn new(format: Format, options: RenderOptions) -> JsonStyle {
+    pub(crate) fn new(format: Format, options: RenderOptions) -> JsonStyle {
         let show: ShowBytes = match format {
             Format::Json => json::to_base64,
             _ if options.decode => {
@@ -103,6 +105,11 @@ pub trait Render {
 
     fn json(&self, style: JsonStyle) -> Value;
 
+    /// Returns the text of [`Render::json`] in one of the JSON formats. A large reply writes it without a tree of values.
+    fn json_text(&self, style: JsonStyle, format: Format) -> String {
+        encode(&self.json(style), format)
+    }
+
     fn fields(&self, _: &mut Page) {}
 
     fn table(&self) -> Grid {
@@ -153,8 +160,8 @@ pub fn render(
         Format::Simple => reply.simple(&mut page),
         Format::Fields => reply.fields(&mut page),
         Format::Json | Format::PrettyJson | Format::Yaml => {
-            let json = reply.json(JsonStyle::new(format, options));
-            page.text = encode(&json, format).into_bytes();
+            let style = JsonStyle::new(format, options);
+            page.text = reply.json_text(style, format).into_bytes();
         }
         Format::Table if terminal.is_some() => page.line(reply.brief().draw(terminal)),
         Format::Table if options.is_kv => page.line(reply.table().escaped()),
@@ -166,20 +173,24 @@ pub fn render(
 }
 
 /// Encodes a value in one of the JSON formats, with a final newline.
-pub(crate) fn encode(value: &Value, format: Format) -> String {
+pub(crate) fn encode(value: &impl Serialize, format: Format) -> String {
     match format {
         Format::Yaml => yaml(value),
-        Format::PrettyJson => format!("{value:#}\n"),
+        Format::PrettyJson => serde_json::to_string_pretty(value).unwrap_or_default() + "\n",
         _ => json::to_string(value, Escape::Html) + "\n",
     }
 }
 
 /// Formats a key or a value for `--hex`.
 pub(crate) fn hex_escapes(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect()
+    let mut text = String::with_capacity(4 * bytes.len());
+    for byte in bytes {
+        go::push_hex_escape(*byte, &mut text);
+    }
+    text
 }
 
-fn yaml(json: &Value) -> String {
+fn yaml(json: &impl Serialize) -> String {
     serde_yaml_ng::to_string(json).unwrap_or_default()
 }
 
@@ -202,7 +213,8 @@ impl Page {
     }
 
     pub fn line(&mut self, text: impl Display) {
-        self.text.extend_from_slice(format!("{text}\n").as_bytes());
+        // Writing to memory does not fail.
+        let _ = writeln!(self.text, "{text}");
     }
 
     /// Writes a key or value on its own line. With `--hex`, escapes every byte.
@@ -259,11 +271,11 @@ impl Page {
     }
 
     /// Writes one line of the `fields` format.
-    pub fn field(&mut self, name: &str, value: impl Display) {
+    pub fn field(&mut self, name: impl Display, value: impl Display) {
         self.line(format_args!("\"{name}\" : {value}"));
     }
 
-    pub fn quoted(&mut self, name: &str, value: impl AsRef<[u8]>) {
+    pub fn quoted(&mut self, name: impl Display, value: impl AsRef<[u8]>) {
         self.field(name, go::quote(value.as_ref()));
     }
 
@@ -277,7 +289,7 @@ impl Page {
     }
 
     /// Like [`Page::id`], but for a lease ID, which is signed.
-    pub fn lease(&mut self, name: &str, id: i64) {
+    pub fn lease(&mut self, name: impl Display, id: i64) {
         if self.options.hex {
             self.field(name, go::lease_id(id));
         } else {
@@ -297,12 +309,12 @@ impl Page {
 
     /// Writes the fields of a key-value pair, with `prefix` before each name.
     pub fn pair(&mut self, prefix: &str, kv: &KeyValue) {
-        self.quoted(&format!("{prefix}Key"), &kv.key);
-        self.field(&format!("{prefix}CreateRevision"), kv.create_revision);
-        self.field(&format!("{prefix}ModRevision"), kv.mod_revision);
-        self.field(&format!("{prefix}Version"), kv.version);
-        self.quoted(&format!("{prefix}Value"), &kv.value);
-        self.lease(&format!("{prefix}Lease"), kv.lease);
+        self.quoted(format_args!("{prefix}Key"), &kv.key);
+        self.field(format_args!("{prefix}CreateRevision"), kv.create_revision);
+        self.field(format_args!("{prefix}ModRevision"), kv.mod_revision);
+        self.field(format_args!("{prefix}Version"), kv.version);
+        self.quoted(format_args!("{prefix}Value"), &kv.value);
+        self.lease(format_args!("{prefix}Lease"), kv.lease);
     }
 }
 

@@ -13,11 +13,12 @@ pub enum NumError {
 
 /// Quotes bytes like Go's `%q`: printable characters are kept, and everything else is escaped.
 pub fn quote(bytes: &[u8]) -> String {
-    let mut out = String::from("\"");
+    let mut out = String::with_capacity(bytes.len() + 2);
+    out.push('"');
     for chunk in bytes.utf8_chunks() {
         chunk.valid().chars().for_each(|c| quote_char(c, &mut out));
         for byte in chunk.invalid() {
-            out.push_str(&format!("\\x{byte:02x}"));
+            push_hex_escape(*byte, &mut out);
         }
     }
     out.push('"');
@@ -35,11 +36,20 @@ fn quote_char(c: char, out: &mut String) {
         '\r' => out.push_str("\\r"),
         '\t' => out.push_str("\\t"),
         '\x0b' => out.push_str("\\v"),
+        ' '..='~' => out.push(c),
+        c if c.is_ascii() => push_hex_escape(c as u8, out),
         c if is_printable(c) => out.push(c),
-        c if c < ' ' || c == '\x7f' => out.push_str(&format!("\\x{:02x}", c as u32)),
         c if c <= '\u{ffff}' => out.push_str(&format!("\\u{:04x}", c as u32)),
         c => out.push_str(&format!("\\U{:08x}", c as u32)),
     }
+}
+
+/// Appends a byte in the form `\x0a`.
+pub fn push_hex_escape(byte: u8, out: &mut String) {
+    let digit = |value: u8| char::from(b"0123456789abcdef"[usize::from(value)]);
+    out.push_str("\\x");
+    out.push(digit(byte >> 4));
+    out.push(digit(byte & 0xf));
 }
 
 /// Like Go's `unicode.IsPrint`: letters, marks, numbers, punctuation, symbols and the ASCII space.

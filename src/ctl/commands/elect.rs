@@ -10,7 +10,6 @@ use kv_cmdline::Failure;
 use kv_online::Context;
 
 use crate::commands::lock::StopSignals;
-use crate::reply::Reply;
 
 /// Session TTL: a leader that crashes keeps its leadership for up to this long.
 const TTL: Duration = Duration::from_secs(60);
@@ -49,7 +48,7 @@ async fn observe(name: &[u8], context: &mut Context) -> Result<(), Failure> {
         tokio::select! {
             () = stop.wait() => return Ok(()),
             leader = observer.next() => match leader {
-                Ok(leader) => context.print(&Reply(&leader))?,
+                Ok(leader) => context.print(&leader)?,
                 Err(_) => return Err(Failure::error("elect: observer lost")),
             },
         }
@@ -65,7 +64,7 @@ async fn campaign(name: &[u8], proposal: &[u8], context: &mut Context) -> Result
         return Err(Failure::error("elect: session expired"));
     }
 
-    context.print(&Reply(&own))?;
+    context.print(&own)?;
     tokio::select! {
         () = stop.wait() => {}
         () = session.lost() => return Err(Failure::error("elect: session expired")),

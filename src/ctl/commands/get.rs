@@ -12,11 +12,9 @@ use kv_cmdline::{Column, Failure, Format, OWN, Table};
 use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use kv_text::go;
-use prost::Message;
 use serde_json::Value;
 
 use crate::commands::history::point;
-use crate::reply::Reply;
 
 /// Read a key, a prefix or a range
 ///
@@ -145,7 +143,7 @@ impl Get {
         } else if let Some(style) = table_style {
             style.print_keys(&response.kvs, keys_only)
         } else {
-            context.print(&Reply(&response))
+            context.print(&response)
         }
     }
 
@@ -265,27 +263,6 @@ fn sort(order: &str, target: &str) -> Result<(SortOrder, SortTarget), Failure> {
     })
 }
 
-impl Render for Reply<'_, RangeResponse> {
-    fn simple(&self, page: &mut Page) {
-        self.0.kvs.iter().for_each(|kv| page.key_value(kv));
-    }
-
-    fn fields(&self, page: &mut Page) {
-        page.header(&self.0.header);
-        self.0.kvs.iter().for_each(|kv| page.pair("", kv));
-        page.field("More", self.0.more);
-        page.field("Count", self.0.count);
-    }
-
-    fn json(&self, style: JsonStyle) -> Value {
-        style.message("RangeResponse", self.0)
-    }
-
-    fn protobuf(&self) -> Vec<u8> {
-        self.0.encode_to_vec()
-    }
-}
-
 /// The output of `get --print-value-only`: the values without their keys.
 struct ValuesOnly(RangeResponse);
 
@@ -295,7 +272,7 @@ impl Render for ValuesOnly {
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        Reply(&self.0).json(style)
+        self.0.json(style)
     }
 }
 

@@ -11,8 +11,6 @@ use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use serde_json::Value;
 
-use crate::reply::Reply;
-
 /// Keys per range request. etcd counts all remaining keys for each page, so pages are large.
 const PAGE: i64 = 10_000;
 
@@ -77,6 +75,6 @@ impl Render for Names {
     }
 
     fn json(&self, style: JsonStyle) -> Value {
-        Reply(&self.0).json(style)
+        self.0.json(style)
     }
 }

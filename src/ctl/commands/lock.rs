@@ -17,7 +17,6 @@ use rustix::process::Pid;
 use tokio::process::Child;
 
 use crate::child::{exit_text, not_started};
-use crate::reply::Reply;
 
 /// The time that a command has between SIGTERM and SIGKILL. It is short, because another client may hold the lock.
 const GRACE: Duration = Duration::from_secs(2);
@@ -57,7 +56,7 @@ impl Lock {
         }
 
         let outcome = if command.is_empty() {
-            context.print(&Reply(&own))?;
+            context.print(&own)?;
             tokio::select! {
                 () = stop.wait() => Ok(()),
                 () = session.lost() => return Err(Failure::error("session expired")),

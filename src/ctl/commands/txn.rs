@@ -304,7 +304,7 @@ impl Render for Reply<'_, TxnResponse> {
 
 fn answer(op: &ResponseOp) -> Option<Box<dyn Render + '_>> {
     Some(match op.response.as_ref()? {
-        Response::ResponseRange(range) => Box::new(Reply(range)),
+        Response::ResponseRange(range) => Box::new(range.clone()),
         Response::ResponsePut(put) => Box::new(Reply(put)),
         Response::ResponseDeleteRange(delete) => Box::new(Reply(delete)),
         Response::ResponseTxn(txn) => Box::new(Reply(txn)),
