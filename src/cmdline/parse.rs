@@ -46,7 +46,7 @@ impl<'a> Line<'a> {
 
     /// Lets clap fill in the program's type. This fails only for rules that this module does not check.
     pub fn to_command<T: FromArgMatches>(&self) -> Result<T, String> {
-        let matches = self.path[0].clone().try_get_matches_from(self.normal());
+        let matches = self.path_only().try_get_matches_from(self.normal());
         let command = matches.and_then(|matches| T::from_arg_matches(&matches));
         command.map_err(|error| {
             error
@@ -54,6 +54,18 @@ impl<'a> Line<'a> {
                 .trim_start_matches("error: ")
                 .trim_end()
                 .into()
+        })
+    }
+
+    /// Returns the program without the commands that the line does not name. clap would copy the global flags into each
+    /// of them, which takes longer than a request.
+    fn path_only(&self) -> Command {
+        let parents = self.path.iter().rev().skip(1);
+        parents.fold(self.command().clone(), |command, parent| {
+            Command::new(parent.get_name().to_string())
+                .disable_help_subcommand(true)
+                .args(parent.get_arguments())
+                .subcommand(command)
         })
     }
 

@@ -133,10 +133,7 @@ pub fn program(voice: Voice) -> clap::Command {
 
 /// Returns true if `name` is a client command, which `kv` also accepts without `ctl`.
 pub fn is_command(name: &str) -> bool {
-    let program = Ctl::command();
-    let mut commands = program.get_subcommands();
-    commands.any(|command| command.get_name() == name && !command.is_hide_set())
-        || ALIASES.iter().any(|(alias, ..)| *alias == name)
+    Command::has_subcommand(name) || ALIASES.iter().any(|(alias, ..)| *alias == name)
 }
 
 /// Returns true if the global flags in `args`, or their variables, select JSON.
