@@ -251,6 +251,7 @@ def performance(results, figures):
     yield image("latency", "Percentiles of the latency of puts")
     yield caption(origin(results, "curves"))
     yield from proxy(results)
+    yield from command_line(results)
 
     yield "## Scale"
     yield paragraph("""
@@ -338,6 +339,17 @@ def proxy(results):
         etcd's proxy answers a repeated serializable read from its cache, and kv's asks the member each time. The other serializable
         reads are in transactions, which both proxies forward. All watchers watch one key, which gets 20 puts per second.""")
     yield from comparison(results, rows.PROXY)
+
+
+def command_line(results):
+    if not results.trial("command_line"):
+        return
+
+    yield "## The command line"
+    yield paragraph("""
+        `kv` and `etcdctl` read from a member of kv. Each time is that of the whole process. The keys have 16 bytes, and the values are
+        64 bytes of text.""")
+    yield from comparison(results, rows.COMMAND_LINE)
 
 
 def shortfall(results, scenario, wanted):

@@ -96,7 +96,7 @@ class Row:
 
 def compared(results):
     """Returns all measures that both servers have."""
-    return [*HEADLINE, *API_SERVER, *TRICKLE, *MODEL, *production(results), *HISTORY, *LOOPBACK, *PROXY]
+    return [*HEADLINE, *API_SERVER, *TRICKLE, *MODEL, *production(results), *HISTORY, *LOOPBACK, *PROXY, *COMMAND_LINE]
 
 
 def production(results):
@@ -207,6 +207,17 @@ PROXY = [
     Row("proxy, 1000 watchers: memory", "proxy.event.memory", "B"),
     Row("proxy: memory per idle connection with a watch", "proxy.client.memory", "B"),
 ]
+
+COMMAND_LINE = [
+    Row("one small `get`", "command_line.small", "s"),
+    *(Row(f"`get -w {form}`, 100,000 keys", f"command_line.{form}", "s") for form in ("simple", "json", "fields", "protobuf")),
+    # etcdctl lacks these formats for a `get`.
+    *(
+        Row(f"`get -w {form}`, 100,000 keys, against `{other}`", f"command_line.{form}", "s", etcd_figure=f"command_line.{other}")
+        for form, other in (("table", "simple"), ("pretty-json", "json"), ("yaml", "json"))
+    ),
+]
+COMMAND_LINE += [replace(row, title=f"{row.title}, `make run`", server=RELEASE) for row in COMMAND_LINE]
 
 REQUESTS = {"put": "put", "get": "get", "page": "page of 500"}
 OPERATIONS = {"join": "join of the second member", "compact": "compaction", "defragment": "defragmentation", "backup": "backup"}

@@ -6,6 +6,7 @@ import statistics
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import clusters
 import data
@@ -257,8 +258,39 @@ def snapshots(trial, server):
         os.sync()
 
 
+def command_line(trial):
+    """`kv get` and `etcdctl get` as whole processes, both with a member of kv"""
+    program = trial.spec.words[0]
+    formats = ["simple", "json", "fields", "protobuf"]
+    if trial.spec.name == "etcd":
+        program = Path(program).with_name("etcdctl")
+    else:
+        formats += ["table", "pretty-json", "yaml"]
+
+    member = process.Spec("kv", [trial.args.kv, "server"], "")
+    with trial.running(process.Server(member, trial.directory(), [LARGE_TXNS])) as server:
+        keys = [b"app/%012d" % number for number in range(trial.size(1000, 100_000))]
+        puts = [wire.field(2, wire.field(2, wire.put(key, os.urandom(32).hex().encode()))) for key in keys]
+        with server.channel() as channel:
+            channel.pipeline(wire.KV + "Txn", [b"".join(puts[at : at + 1000]) for at in range(0, len(puts), 1000)], in_flight=1)
+        trial.wait_for_deferred_work(server)
+
+        def get(*words):
+            line = [program, "get", f"--endpoints={server.endpoint}", *words]
+            subprocess.run(line, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=True)
+
+        # The first read fills the caches.
+        get("app/", "--prefix")
+        for form in formats:
+            with trial.timed(form):
+                get("app/", "--prefix", f"--write-out={form}")
+        for _ in range(trial.size(2, 20)):
+            with trial.timed("small"):
+                get(keys[0])
+
+
 # Each scenario, and how often it runs on each server.
 PAIRS = {
     puts: 3, cluster_puts: 3, footprint: 1, one_client: 1, large_puts: 3, reads: 3, curves: 1, idle: 1, leases: 1, progress: 3,
-    watchers: 3, kubernetes: 3, failover: 1, million: 1, lone_puts: 3,
+    watchers: 3, kubernetes: 3, failover: 1, million: 1, lone_puts: 3, command_line: 5,
 }

@@ -74,7 +74,7 @@ def arguments():
     commands = parser.add_subparsers(dest="command", required=True)
     run = commands.add_parser("run", help="measure")
     run.add_argument("--kv", type=program, default=str(DIST), help="the name of its directory is recorded as the build profile")
-    run.add_argument("--release", type=program, help="the binary of `make run`, which headline measures too")
+    run.add_argument("--release", type=program, help="the binary of `make run`, which headline and command_line measure too")
     run.add_argument("--commit", help="the commit of the binaries (default: that of this checkout)")
     run.add_argument("--benchmark", type=program, help="etcd's load generator (default: the one beside --etcd)")
     run.add_argument("--etcd", type=program, help="without it, only kv runs")
@@ -105,6 +105,8 @@ def client(scenario, args):
     """Names the source of a scenario's load. No scenario has a choice of clients."""
     if scenario is production.headline:
         return "etcd's `benchmark`"
+    if scenario is scenarios.command_line:
+        return "`kv` and `etcdctl`"
     if scenario in production.PAIRS:
         return "etcd's Go library"
     if scenario is small.api_server:
@@ -156,7 +158,7 @@ class Run:
         reused = [trial for trial in self.reusable if trial["scenario"] == scenario.__name__]
         self.raw["trials"] += reused
         specs = [self.etcd, self.kv] if self.etcd and not reused else [self.kv]
-        if self.release and scenario is production.headline:
+        if self.release and scenario in (production.headline, scenarios.command_line):
             specs.append(self.release)
 
         groups = [specs] if scenario in SIDE_BY_SIDE else [[it] for it in specs]
