@@ -8,6 +8,7 @@
 //!
 //! The log is written first and the applied index last, so a server rejects a directory from an interrupted restore.
 
+use std::cmp::Reverse;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -18,6 +19,7 @@ use kv_state::machine::snapshot::{ReadError, Status};
 use kv_state::machine::{Context, founding};
 use kv_storage::disk::RealDisk;
 use kv_storage::tables::Tables;
+use kv_storage::wal;
 use kv_storage::wal::Position;
 use tracing::info;
 
@@ -87,20 +89,23 @@ fn is_new_disk(dir: &Path) -> bool {
     names == [LOST_AND_FOUND]
 }
 
-/// Removes the contents of `dir`, and also `dir` itself unless it `existed` before the restore.
-fn undo(dir: &Path, existed: bool) -> std::io::Result<()> {
-    if !existed {
-        return fs::remove_dir_all(dir);
-    }
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        match path.is_dir() {
-            true if path.ends_with(LOST_AND_FOUND) => {}
-            true => fs::remove_dir_all(path)?,
-            false => fs::remove_file(path)?,
+/// Removes the log and the tables of a failed restore. Other files stay, because another program may have put them into
+/// the directory meanwhile.
+fn remove_files(dir: &DataDir) -> std::io::Result<()> {
+    for entry in fs::read_dir(&dir.wal)? {
+        let entry = entry?;
+        if wal::is_own(&entry.file_name()) {
+            fs::remove_file(entry.path())?;
         }
     }
-    Ok(())
+    fs::remove_dir_all(&dir.snap)
+}
+
+/// Removes those of `dirs` that are empty. Otherwise they would block the next attempt.
+fn remove_empty(dirs: &[PathBuf]) {
+    for dir in dirs {
+        fs::remove_dir(dir).ok();
+    }
 }
 
 /// A function that reads a snapshot. It passes all records to a callback, and returns their summary.
@@ -117,20 +122,28 @@ impl Planned {
     /// Creates the member from `snapshot`, whose `status` was read before. After a failure, everything that was
     /// created is removed.
     pub fn run_from(&self, status: &Status, snapshot: &mut Source<'_>) -> Result<(), ReadError> {
-        let dirs = [Some(&self.restore.data_dir), self.restore.wal_dir.as_ref()];
-        let dirs = dirs.map(|dir| dir.map(|dir| (dir, dir.exists())));
+        let created = self.missing_dirs();
 
-        // If the directory cannot be opened, delete nothing: its files may belong to another process.
+        // If the directory cannot be opened, delete no file: it may belong to another process.
         let dir = self.open()?;
         let done = self.fill(&dir, status, snapshot);
         if done.is_err() {
-            for (dir, existed) in dirs.into_iter().flatten() {
-                // Ignore a failed cleanup, and report the error of the restore. A server refuses to start with any
-                // files that remain.
-                let _ = undo(dir, existed);
-            }
+            // Ignore a failed cleanup, and report the error of the restore. A server refuses to start with any files
+            // that remain.
+            let _ = remove_files(&dir);
+            remove_empty(&created);
         }
         done
+    }
+
+    /// Returns the directories that [`Planned::open`] would create, each before its parent.
+    fn missing_dirs(&self) -> Vec<PathBuf> {
+        let data_dir = &self.restore.data_dir;
+        let (member, wal, snap) = member_dirs(data_dir, self.restore.wal_dir.as_deref());
+        let mut missing = vec![snap, wal, member, data_dir.clone()];
+        missing.retain(|dir| !dir.exists());
+        missing.sort_by_key(|dir| Reverse(dir.components().count()));
+        missing
     }
 
     /// Locks the directory and checks it again: another process may have used it since [`Restore::plan`].
@@ -138,17 +151,11 @@ impl Planned {
         let Restore {
             data_dir, wal_dir, ..
         } = &self.restore;
-        let (member, wal, snap) = member_dirs(data_dir, wal_dir.as_deref());
-        let mut missing = vec![snap, wal, member, data_dir.clone()];
-        missing.retain(|dir| !dir.exists());
+        let created = self.missing_dirs();
 
         let opened = DataDir::open(&RealDisk, data_dir, wal_dir.as_deref());
         if let Err(Fault::Io { .. }) = &opened {
-            // Remove the directories that this restore has created, because they would block the next attempt. No data
-            // is lost: `remove_dir` removes only empty directories.
-            for dir in missing {
-                fs::remove_dir(dir).ok();
-            }
+            remove_empty(&created);
         }
 
         let dir = opened?;

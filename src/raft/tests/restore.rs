@@ -296,3 +296,35 @@ fn failed_restore_does_not_block_the_next_attempt() {
         assert!(run(&planned, &Status::default(), &mut io::empty()).is_err());
     }
 }
+
+#[test]
+fn failed_restore_removes_only_its_own_files() {
+    for existed in [false, true] {
+        let scratch = Scratch::new();
+        let data_dir = scratch.path.join("data");
+        let log = scratch.path.join("log");
+        let existing = if existed { &data_dir } else { &scratch.path };
+        std::fs::create_dir_all(existing).expect("a directory");
+        let restore = Restore {
+            data_dir: data_dir.clone(),
+            wal_dir: Some(log.clone()),
+            initial: scratch.options().initial,
+            skipped: 0,
+        };
+
+        let planned = restore.plan().expect("the directory is usable");
+        let failed = planned.run_from(&Status::default(), &mut |_| {
+            for dir in [&data_dir, &log] {
+                std::fs::write(dir.join("member.key"), "secret").expect("a file");
+            }
+            Err(kv_base::Fault::Stopped("interrupted".into()).into())
+        });
+
+        assert!(failed.is_err());
+        for dir in [&data_dir, &log] {
+            let entries = std::fs::read_dir(dir).expect("a directory").flatten();
+            let names = Vec::from_iter(entries.map(|entry| entry.file_name()));
+            assert_eq!(names, ["member.key"]);
+        }
+    }
+}
