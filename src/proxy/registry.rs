@@ -3,10 +3,11 @@
 //! The entries have the format of etcd's `naming` package, so etcd's resolvers can read them. MemberList returns the
 //! proxies instead of the members, because clients would use the members' addresses to bypass the proxies.
 
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use kv_api::etcdserverpb::{
-    DeleteRangeRequest, LeaseGrantRequest, Member, MemberListResponse, PutRequest,
+    LeaseGrantRequest, LeaseRevokeRequest, Member, MemberListResponse, PutRequest,
 };
 use kv_client::{Client, Keys};
 use serde_json::{Value, json};
@@ -25,6 +26,8 @@ pub(crate) struct Registry {
     ttl: i64,
     address: String,
     name: String,
+    /// The lease of the latest registration, or 0.
+    lease: AtomicI64,
 }
 
 impl Registry {
@@ -35,6 +38,7 @@ impl Registry {
             ttl,
             address: address.into(),
             name: kv_runtime::os::host_name(),
+            lease: AtomicI64::new(0),
         }
     }
 
@@ -69,6 +73,7 @@ impl Registry {
             id: 0,
         };
         let id = lease.grant(grant).await?.id;
+        self.lease.store(id, Ordering::Relaxed);
 
         let metadata = json!({ "name": self.name }).to_string();
         let value = json!({"Op": 0, "Addr": self.address, "Metadata": metadata});
@@ -85,15 +90,14 @@ impl Registry {
         Ok(())
     }
 
-    /// Deletes the registration during shutdown.
+    /// Ends the registration during shutdown. It revokes the lease and does not delete the key, because a successor with
+    /// the same address may have registered since.
     pub(crate) async fn leave(&self) {
-        if self.prefix.is_empty() {
-            return;
+        let id = self.lease.load(Ordering::Relaxed);
+        if id != 0 {
+            // A lease that cannot be revoked now expires.
+            let _ = self.client.lease().revoke(LeaseRevokeRequest { id }).await;
         }
-
-        let request = DeleteRangeRequest::one(self.key());
-        // If the proxy's registration cannot be deleted now, it is deleted when its lease expires.
-        let _ = self.client.kv().delete(request).await;
     }
 
     /// Returns the registered proxies as a member list, or only this proxy if none are found.

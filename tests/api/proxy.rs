@@ -355,6 +355,23 @@ async fn proxies_register_and_deregister_in_the_member_list() {
     assert!(value.starts_with(r#"{"Op":0,"Addr":"one:1","#), "{value}");
     signal("-TERM", two.pid());
     eventually("one alone", async || known().await == ["one:1"]).await;
+
+    // A proxy that ends leaves the registration of its successor.
+    let version = async || {
+        let entry = RangeRequest::one("proxies/three:3");
+        let kvs = client.kv().range(entry).await.expect("the entry").kvs;
+        kvs.first().map(|kv| kv.version)
+    };
+    let old = start("three:3");
+    eventually("the old proxy", async || version().await == Some(1)).await;
+    let _successor = start("three:3");
+    eventually("its successor", async || version().await == Some(2)).await;
+    signal("-TERM", old.pid());
+    eventually("the old lease is revoked", async || {
+        client.lease().list().await.expect("leases").leases.len() == 2
+    })
+    .await;
+    assert_eq!(version().await, Some(2));
 }
 
 #[tokio::test]
