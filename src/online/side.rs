@@ -9,9 +9,9 @@ use std::{fmt, fs};
 
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::etcdserverpb::compare::CompareResult;
 use kv_api::etcdserverpb::{
-    AlarmRequest, AlarmType, Compare, LeaseTimeToLiveRequest, RangeRequest, RangeResponse,
-    TxnRequest,
+    AlarmRequest, AlarmType, LeaseTimeToLiveRequest, RangeRequest, RangeResponse, TxnRequest,
 };
 use kv_api::fence::Fence;
 use kv_api::kvpb::LeaseRecord;
@@ -111,21 +111,31 @@ impl Side {
 
     /// Fails behind a proxy with a namespace. Its snapshots have the prefix in each key, but its events lack it.
     ///
-    /// Every member rejects a comparison with an empty key. The proxies of kv and etcd add their prefix to that key,
-    /// which makes it valid. So this check needs no data, and does not depend on the proxy's member list.
+    /// Every member rejects a range with an empty key. A proxy adds its prefix to that key, which makes it valid. So this
+    /// check needs no data, and does not depend on the proxy's member list.
     ///
     /// The client reconnects by itself, so a check says nothing about later connections.
     pub async fn check_key_names(&self) -> Result<()> {
-        let comparison = Compare {
-            range_end: vec![0, 0],
-            ..Compare::default()
+        let keys = Keys {
+            key: Vec::new(),
+            end: vec![0, 0],
         };
-        let request = TxnRequest::default().only_if([comparison]);
+        let kv = self.client.kv();
+        let answer = match kv.range(keys.count_at(0)).await {
+            // Only etcd's proxy uses this code. It rejects the read with and without a namespace, but adds its prefix to a
+            // comparison. A member gets no transaction, because a full etcd 3.4.16 would raise its NOSPACE alarm.
+            Err(error) if error.is(ApiError::EmptyKey) && error.code() == Code::Unknown => {
+                let comparison = keys.modified(CompareResult::Equal, 0);
+                let request = TxnRequest::default().only_if([comparison]);
+                kv.txn(request).await.map(drop)
+            }
+            answer => answer.map(drop),
+        };
 
-        match self.client.kv().txn(request).await {
+        match answer {
             Err(error) if error.is(ApiError::EmptyKey) => Ok(()),
             Err(error) => self.check(Err(error)),
-            Ok(_) => Err(Stop::fatal(format!(
+            Ok(()) => Err(Stop::fatal(format!(
                 "{self} is a proxy with a namespace, so its keys have other names than in the cluster; connect to the \
                  members instead"
             ))),

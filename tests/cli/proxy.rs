@@ -46,6 +46,24 @@ fn no_archive_or_copy_is_made_through_a_namespace() {
     ask_until(|| archiver.log(), |log| log.contains("has passed"));
 }
 
+/// A full etcd 3.4.16 answers any transaction with its NOSPACE alarm.
+#[tokio::test]
+async fn check_for_a_namespace_sends_no_transaction_to_a_member() {
+    let cluster = Fixture::new(1);
+    let url = cluster.servers[0].client_url();
+    let config = Config::new([&url]);
+    eventually("the member", async || Side::connect(&config).await).await;
+
+    let page = config.endpoint(&url).http_get("/metrics", TIMEOUT).await;
+    let page = page.expect("the metrics");
+    let has_calls = |method: &str| {
+        let series = format!("grpc_server_started_total{{grpc_method=\"{method}\"");
+        let is_used = |line: &str| line.starts_with(&series) && !line.ends_with(" 0");
+        page.text().lines().any(is_used)
+    };
+    assert!(has_calls("Range") && !has_calls("Txn"));
+}
+
 #[test]
 fn copy_ends_when_its_proxy_returns_with_a_namespace() {
     let source = Fixture::new(1);

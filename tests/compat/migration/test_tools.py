@@ -8,7 +8,7 @@ import signal
 import subprocess
 import time
 
-from support import KV, TARGETS, TIMEOUT, Test, run, secure_cluster
+from support import KV, REAL, SOURCES, TARGETS, TIMEOUT, Test, free_port, launch, run, secure_cluster, until
 
 
 def logins(cluster):
@@ -87,3 +87,42 @@ class Tools(Test):
         cluster.members[2].process.wait(TIMEOUT)
         cluster.kv("get", "a")
         self.assertLessEqual({"no-redundancy", "nearly-full"}, set(conditions()))
+
+
+class Probes(Test):
+    def start(self, log, *words):
+        process = launch(words, log)
+        self.addCleanup(process.wait)
+        self.addCleanup(process.kill)
+
+    def archive(self, cluster, name, endpoint, wanted):
+        log = cluster.top / f"{name}.log"
+        self.start(log, KV, "archive", "run", cluster.top / name, f"--endpoints={endpoint}")
+        until(lambda: wanted in log.read_text())
+
+    def test_archiver_raises_no_alarm_in_a_full_etcd(self):
+        def check(version):
+            cluster = self.cluster()
+            cluster.start(version)
+            cluster.kv("put", "large", input="x" * 1_000_000)
+            cluster.stop()
+            cluster.flags.append("--quota-backend-bytes=500000")
+            cluster.start(version)
+
+            self.archive(cluster, "store", cluster.members[0].url, "has passed")
+            self.assertEqual(cluster.kv("alarm", "list"), "")
+
+        self.each(SOURCES, check)
+
+    def test_archiver_recognizes_a_namespace_in_the_proxy_of_etcd(self):
+        def check(version):
+            cluster = self.cluster()
+            cluster.start(version)
+            for name, flags, wanted in [("plain", [], "has passed"), ("inside", ["--namespace=app/"], "connect to the members")]:
+                address = f"127.0.0.1:{free_port()}"
+                words = ["grpc-proxy", "start", cluster.endpoints(), f"--listen-addr={address}", f"--data-dir={cluster.top}/proxy"]
+                self.start(cluster.top / "proxy.log", REAL / version / "etcd", *words, *flags)
+                until(lambda at=address: run(KV, "get", "a", "-w=json", f"--endpoints={at}"))
+                self.archive(cluster, name, address, wanted)
+
+        self.each(SOURCES, check)
