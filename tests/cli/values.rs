@@ -93,7 +93,15 @@ fn empty_host_means_this_machine() {
 
 #[test]
 fn only_kv_takes_units() {
-    Fixture::with_flags(1, &["--quota-backend-bytes=8 GiB", "--keep-history=1d12h"]).check(&[
+    Fixture::with_flags(
+        1,
+        &[
+            "--quota-backend-bytes=8 GiB",
+            "--keep-history=1d12h",
+            "--auto-compaction-retention=7d",
+        ],
+    )
+    .check(&[
         ("kv endpoint status -w json", 0, "8589934592"),
         ("kv lease grant 2m", 0, "TTL(120s)"),
         ("kv lock --ttl=1m name echo held", 0, "held"),
@@ -106,6 +114,7 @@ fn only_kv_takes_units() {
         ),
         ("etcdctl lock --ttl=1m name true", 1, "strconv.ParseInt"),
         ("etcd --quota-backend-bytes=8GiB", 2, "parse error"),
+        ("etcd --auto-compaction-retention=7d", 1, "unknown unit"),
     ]);
 }
 

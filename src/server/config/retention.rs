@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use kv_text as text;
 use kv_text::go;
+use kv_text::units::Unit;
 
 use super::FlagValues;
 
@@ -28,6 +29,11 @@ impl Retention {
         if given.is_empty() {
             return Ok(Retention::Disabled);
         }
+
+        // As `kv`, a period can have days. A plain number, or a wrong value, keeps etcd's rules.
+        let plain = Unit::Duration.to_plain(given).ok();
+        let plain = plain.filter(|_| periodic && typed.takes_units);
+        let given = plain.as_ref().unwrap_or(given);
 
         let refuse = |what: String| Err(format!("error parsing CompactionRetention: {what}"));
         let nanos = match given.parse::<i64>() {
