@@ -16,7 +16,7 @@ impl SavedModes {
     pub fn turn_off(modes: LocalModes) -> Option<SavedModes> {
         let saved = termios::tcgetattr(io::stdin()).ok()?;
         let copy = saved.clone();
-        let at_signal = LastStep::new(move || restore(&copy));
+        let at_signal = LastStep::for_terminal(move || restore(&copy));
 
         let mut changed = saved.clone();
         changed.local_modes.remove(modes);

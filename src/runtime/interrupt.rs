@@ -6,12 +6,12 @@
 //! A thread receives the signals, so they also work while the command blocks.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{LazyLock, Once, OnceLock};
+use std::sync::{LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
 use kv_base::Fault;
 use parking_lot::Mutex;
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator;
 use tokio_util::sync::CancellationToken;
 
@@ -44,6 +44,11 @@ pub fn has_arrived() -> bool {
     FIRST.get().is_some()
 }
 
+/// Returns true if the signal that has arrived is SIGTERM.
+pub fn is_terminated() -> bool {
+    FIRST.get().is_some_and(|(signal, _)| *signal == SIGTERM)
+}
+
 pub async fn arrived() {
     ARRIVAL.cancelled().await;
 }
@@ -72,6 +77,17 @@ impl LastStep {
         listen();
         LastStep(())
     }
+
+    /// Like [`LastStep::new`]. From now on, the steps also run before SIGQUIT or SIGHUP ends the process.
+    pub fn for_terminal(step: impl Fn() + Send + 'static) -> LastStep {
+        for signal in [SIGQUIT, SIGHUP] {
+            if !signals::is_ignored(signal) {
+                let added = listen().add_signal(signal);
+                added.expect("the signal can be caught");
+            }
+        }
+        LastStep::new(step)
+    }
 }
 
 impl Drop for LastStep {
@@ -80,15 +96,17 @@ impl Drop for LastStep {
     }
 }
 
-fn listen() {
-    static STARTED: Once = Once::new();
-    STARTED.call_once(|| {
+fn listen() -> &'static iterator::Handle {
+    static HANDLE: OnceLock<iterator::Handle> = OnceLock::new();
+    HANDLE.get_or_init(|| {
         IGNORES_SIGINT.store(signals::is_ignored(SIGINT), Ordering::SeqCst);
         let mut signals =
             iterator::Signals::new([SIGINT, SIGTERM]).expect("the signals can be caught");
+        let handle = signals.handle();
         let started = threads::spawn("signals", move || signals.forever().for_each(receive));
         started.expect("the system can start a thread");
-    });
+        handle
+    })
 }
 
 fn receive(signal: i32) {
@@ -96,7 +114,7 @@ fn receive(signal: i32) {
         return;
     }
 
-    if IS_DEFERRED.load(Ordering::SeqCst) {
+    if matches!(signal, SIGINT | SIGTERM) && IS_DEFERRED.load(Ordering::SeqCst) {
         let is_second = FIRST
             .get()
             .is_some_and(|(_, at)| at.elapsed() > DUPLICATE_WITHIN);

@@ -5,13 +5,14 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::flag;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// True until the program handles the signal itself.
 static SIGINT_EXITS: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(true.into()));
 static SIGTERM_EXITS: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(true.into()));
+static SIGHUP_EXITS: AtomicBool = AtomicBool::new(true);
 
 /// Set by the signal handler itself, because a task may receive the signal much later.
 static HAS_ARRIVED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
@@ -45,12 +46,12 @@ pub(crate) fn disable_default_actions() {
 }
 
 pub(crate) fn has_default_action(signal: i32) -> bool {
-    let exits = if signal == SIGINT {
-        &SIGINT_EXITS
-    } else {
-        &SIGTERM_EXITS
-    };
-    exits.load(Ordering::Relaxed)
+    match signal {
+        SIGINT => SIGINT_EXITS.load(Ordering::Relaxed),
+        SIGTERM => SIGTERM_EXITS.load(Ordering::Relaxed),
+        SIGHUP => SIGHUP_EXITS.load(Ordering::Relaxed),
+        _ => true,
+    }
 }
 
 /// Lets this process survive SIGINT. Its children still get the default action.
@@ -125,9 +126,15 @@ impl Signals {
     }
 }
 
-/// Returns true if SIGHUP is ignored, as under `nohup`. Installing a handler would then undo that.
-pub fn is_under_nohup() -> bool {
-    is_ignored(libc::SIGHUP)
+/// Receives SIGHUP. Returns `None` if it is ignored, as under `nohup`, because a handler would undo that.
+pub fn hangups() -> io::Result<Option<Signal>> {
+    if is_ignored(SIGHUP) {
+        return Ok(None);
+    }
+
+    let hangups = signal(SignalKind::hangup())?;
+    SIGHUP_EXITS.store(false, Ordering::Relaxed);
+    Ok(Some(hangups))
 }
 
 #[expect(

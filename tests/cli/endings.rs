@@ -182,20 +182,30 @@ fn failed_write_to_standard_output_is_reported() {
 #[ignore = "full set: needs other programs"]
 fn terminal_is_restored_however_a_command_ends() {
     let cluster = Fixture::new(1);
-    for (words, screen, key) in [
-        ("user add bob", "Password", None),
-        ("shell", "kv> ", None),
-        ("top", "members answer", None),
-        ("top", "members answer", Some("q")),
-        ("bench put --rate=5 --duration=1h", "0 failed  put ", None),
+    for (words, screen, end) in [
+        ("user add bob", "Password", "-TERM"),
+        ("user add bob", "Password", "-QUIT"),
+        ("shell", "kv> ", "-TERM"),
+        ("shell", "kv> ", "-HUP"),
+        ("top", "members answer", "-TERM"),
+        ("top", "members answer", "-QUIT"),
+        ("top", "members answer", "-HUP"),
+        ("top", "members answer", "q"),
+        (
+            "bench put --rate=5 --duration=1h",
+            "0 failed  put ",
+            "-TERM",
+        ),
     ] {
         let kv = format!("sh -c 'echo $$ >pid; exec {} {words}'", binary().display());
-        let line = format!("before=$(stty -g); {kv}; [ $(stty -g) = $before ] && echo restored");
+        let line = format!(
+            "ulimit -c 0; before=$(stty -g); {kv}; [ $(stty -g) = $before ] && echo restored"
+        );
         let mut shell = Shell::start(&line, cluster.dir(), &cluster.servers[0].client_url());
         shell.shows(screen);
-        match key {
-            Some(key) => shell.types(key),
-            None => cluster.check(&[("kill $(cat pid)", 0, "")]),
+        match end {
+            "q" => shell.types(end),
+            signal => cluster.check(&[(&format!("kill {signal} $(cat pid)"), 0, "")]),
         }
         shell.shows("restored");
     }

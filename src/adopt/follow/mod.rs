@@ -24,8 +24,7 @@ use kv_net::{Dialer, tls};
 use kv_online::Context;
 use kv_online::side::{Result, Side, Stop};
 use kv_output::Reporter;
-use kv_runtime::signals::is_under_nohup;
-use kv_runtime::{interrupt, os};
+use kv_runtime::{interrupt, os, signals};
 use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
@@ -72,13 +71,10 @@ pub(crate) struct Follow {
 
 impl Follow {
     pub(crate) async fn run(self, context: &mut Context) -> std::result::Result<(), Failure> {
-        let listen = |kind| signal(kind).map_err(Failure::error);
-        let mut cut_over_signal = listen(SignalKind::user_defined1())?;
+        let mut cut_over_signal = signal(SignalKind::user_defined1()).map_err(Failure::error)?;
         let (from, to) = self.configs(context)?;
         interrupt::defer();
-        let mut hangup = (!is_under_nohup())
-            .then(|| listen(SignalKind::hangup()))
-            .transpose()?;
+        let mut hangup = signals::hangups().map_err(Failure::error)?;
 
         let cut_over = Trigger::default();
         cut_over.is_set.set(self.cut_over);
