@@ -66,7 +66,7 @@ fn server_prints_three_lines_at_a_terminal() {
     let line = format!("kv server {flags} & until {put}; do :; done; kill $!; wait");
     let shown = text(&run(&line, true));
     // Ignore warnings about slow operations, which a busy machine can cause during startup.
-    let is_slow = |line: &str| line.starts_with("warn: ") && line.contains("-duration=");
+    let is_slow = |line: &str| line.contains(" warn: ") && line.contains("-duration=");
     let lines = shown.split_inclusive('\n');
     let calm: String = lines.filter(|line| !is_slow(line)).collect();
     let wanted = format!(

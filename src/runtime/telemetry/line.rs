@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 
 use tracing::field::{Field, Visit};
 
@@ -11,7 +12,7 @@ use super::Level;
 pub enum Format {
     Json,
     Console,
-    /// For humans at a terminal: level, message and fields, without timestamp and caller.
+    /// For humans at a terminal: time of day, level, message and fields.
     Plain,
 }
 
@@ -126,6 +127,9 @@ impl Visit for Fields {
     }
 }
 
+/// The position of the hours, minutes and seconds in a [`stamp`].
+const CLOCK: Range<usize> = 11..19;
+
 pub(crate) struct Line {
     pub(crate) level: Level,
     pub(crate) logger: Option<&'static str>,
@@ -153,7 +157,8 @@ impl Line {
             Format::Plain => {
                 let fields: serde_json::Map<String, serde_json::Value> =
                     serde_json::from_str(&format!("{{{rest}}}")).unwrap_or_default();
-                format!("{level}: {message}{}\n", pairs(&fields))
+                let clock = when.get(CLOCK).unwrap_or(when);
+                format!("{clock} {level}: {message}{}\n", pairs(&fields))
             }
             Format::Console => {
                 let logger = self
@@ -240,12 +245,12 @@ pub(crate) mod tests {
             (
                 Format::Plain,
                 r#""took":"1s","path":"a b""#,
-                "warn: slow \"disk\" path=\"a b\" took=1s",
+                "15:04:05 warn: slow \"disk\" path=\"a b\" took=1s",
             ),
             (
                 Format::Plain,
                 r#""user":"\u001b[2J\u009b""#,
-                "warn: slow \"disk\" user=?[2J?",
+                "15:04:05 warn: slow \"disk\" user=?[2J?",
             ),
         ];
         for (format, rest, want) in cases {
