@@ -52,11 +52,21 @@ pub fn warn_of_other_databases(given: &Path, snap: &Path) {
 /// log belongs to a database: a backup may lie beside the log of the live member.
 pub fn warn_of_applied_log(log: &Path, snap: &Path, from: i64, to: i64) {
     kv_cmdline::remark(format_args!(
-        "Warning: the write-ahead log in {} is applied, which advances the data from revision {from} to revision {to}. \
-         To do without this log, copy {} into an empty directory, and restore or inspect that copy.",
+        "Warning: the write-ahead log in {} is applied, which {}. To do without this log, copy {} into an empty \
+         directory, and restore or inspect that copy.",
         log.display(),
+        effect_of_log(from, to),
         snap.join("db").display()
     ));
+}
+
+/// Describes what a log has done to a database that had revision `from`, and now has revision `to`.
+pub fn effect_of_log(from: i64, to: i64) -> String {
+    if from == to {
+        "changes no key, but can change leases, users and members".into()
+    } else {
+        format!("advances the data from revision {from} to revision {to}")
+    }
 }
 
 /// A database that is open for reading.

@@ -6,7 +6,8 @@
 //! - No file of the data directory changes.
 //! - A key whose newest record is known to be damaged is deleted. Its older value does not return.
 //! - A flipped bit in a record is corrected only if two checksums confirm it.
-//! - The history ends at the last damaged record, so a watcher of the restored member misses no change silently.
+//! - If a record is lost, so is all history. No client of the restored member reads a revision that lacks a change, or
+//!   sees the deletion that replaces a damaged record.
 //! - The report never rules out a loss. Erased entries at the end of a log look like space that was never written, and
 //!   no file records that the member has stopped cleanly.
 
@@ -120,10 +121,14 @@ fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
         losses.log |= !std::mem::take(&mut entries).is_empty();
     }
 
-    if losses.history > flushed.store.compacted().max(0) {
+    let begin_at = |revision| {
         let mut batch = Batch::default();
-        compact::begin_at(&mut batch, losses.history);
-        tables.load(batch)?;
+        compact::begin_at(&mut batch, revision);
+        tables.load(batch)
+    };
+    // The log must continue after the lost records, even if they were the last ones.
+    if losses.history > flushed.store.compacted().max(0) {
+        begin_at(losses.history)?;
     }
 
     let mut machine = Machine::restore(&tables, &Default::default())?;
@@ -138,6 +143,14 @@ fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
         load(kv_raft::apply_entry(&mut machine, &tables, entry)?)?;
     }
 
+    let revision = machine.store.revision();
+    if losses.history > 0 {
+        // The revision of a compaction stays readable, so it must be after the last lost record.
+        begin_at(revision.max(losses.history + 1))?;
+        drop(machine);
+        machine = Machine::restore(&tables, &Default::default())?;
+    }
+
     let temporary = scratch.join("snapshot");
     saved::write_snapshot(&machine, &tables, false, &temporary)?;
     Scratch::publish(&temporary, file)?;
@@ -145,10 +158,10 @@ fn salvage(snap: &Path, wal: &Path, file: &Path) -> Result<(String, Value)> {
     let (report, json) = losses.report(&machine, &quote_for_shell(&file.to_string_lossy()));
     let applied = advanced_from.map(|from| {
         format!(
-            "The write-ahead log in {} is applied, which advances the data from revision {from} to revision {}. To do \
-             without this log, pass an empty directory as --wal-dir.\n",
+            "The write-ahead log in {} is applied, which {}. To do without this log, pass an empty directory as \
+             --wal-dir.\n",
             wal.display(),
-            machine.store.revision()
+            database::effect_of_log(from, revision)
         )
     });
     Ok((applied.unwrap_or_default() + &report, json))
@@ -161,7 +174,7 @@ struct Losses {
     keys: BTreeMap<Bytes, i64>,
     /// The first and the last revision of each run of damaged records whose keys are unknown.
     revisions: Vec<(i64, i64)>,
-    /// The changes before this revision are incomplete.
+    /// The last revision that may lack a change, or 0.
     history: i64,
     /// Whether the end of the log is lost, and whether that of the journal is.
     log: bool,
@@ -279,7 +292,7 @@ impl Losses {
             lost.push(format!("any changes of keys, leases and users after revision {revision}. They may have older values."));
         }
         if self.history > 0 {
-            lost.push(format!("the history up to revision {}.", self.history));
+            lost.push(format!("the history before revision {revision}."));
         }
 
         let mut text = String::from_iter(lost.iter().map(|what| format!("Lost: {what}\n")));

@@ -71,6 +71,19 @@ fn restored_archive_accepts_writes_although_its_base_had_an_alarm() {
 }
 
 #[test]
+fn log_without_changes_of_keys_is_not_said_to_advance_the_revision() {
+    let mut cluster = Fixture::with_flags(1, &["--backend-batch-interval=1h"]);
+    cluster.check(&[("kv put a 1 && kv defrag && kv lease grant 1h", 0, "granted")]);
+    cluster.servers[0].kill();
+
+    let named = "is applied, which changes no key";
+    cluster.check(&[
+        ("kv utl export --data-dir=m0/data --to=exported", 0, named),
+        ("kv utl salvage m0/data a.db", 0, named),
+    ]);
+}
+
+#[test]
 fn tools_name_a_log_that_advances_their_database() {
     let mut cluster = Fixture::new(1);
     cluster.check(&[("kv put a 1", 0, "OK")]);

@@ -66,6 +66,21 @@ fn older_value_does_not_replace_a_damaged_one() {
 }
 
 #[test]
+fn lost_value_is_never_served_as_a_deletion() {
+    // The damaged revision is the last one, or its key is written again later.
+    for later in ["true", "kv put other 1 && kv put colour newest"] {
+        let mut member = member(&format!("kv put colour damaged && {later}"));
+        overwrite(&member, "segment", "damaged");
+        assert_report(&mut member, &["Lost: the history before revision"]);
+        member.check(&[
+            ("kv get colour --rev=5", 1, "compacted"),
+            ("kv watch colour --rev=5", 5, "compacted"),
+            ("etcdctl snapshot save a.db && kv restore a.db", 0, ""),
+        ]);
+    }
+}
+
+#[test]
 #[ignore = "full set: slow"]
 fn damaged_key_is_reported_by_its_revision() {
     let mut member = member("true");
