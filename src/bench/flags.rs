@@ -1,6 +1,6 @@
 //! The flags that all loads share: endpoints, credentials, number of clients, and report format.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use kv_runtime::task;
 use kv_text::go;
 use parking_lot::Mutex;
 
-use super::keys::seeded_bytes;
+use super::keys::{BASE, KeyNames, seeded_bytes};
 use super::load::STALL_TIMEOUT;
 use super::pacer::Plan;
 
@@ -141,6 +141,10 @@ pub(crate) struct Global {
     /// True once a server was reached. From then on, the run ends with a report.
     #[arg(skip)]
     pub(crate) has_connected: Cell<bool>,
+
+    /// The command that deletes the keys which the load leaves. The report of `kv bench` ends with it.
+    #[arg(skip)]
+    pub(crate) deletion: OnceCell<String>,
 }
 
 /// What a report looks like.
@@ -188,6 +192,25 @@ impl Global {
             is_open: rate > 0 && self.voice == Voice::Own,
             duration: self.duration,
         }
+    }
+
+    /// Returns the names of `count` keys that the load writes and leaves. Each has `size` bytes after `prefix`.
+    pub(crate) fn key_names(&self, prefix: &str, size: i64, count: u64) -> KeyNames {
+        let names = KeyNames::new(self.voice, prefix, size, count);
+        if self.voice == Voice::Own {
+            self.deletion.get_or_init(|| names.deletion(0, count - 1));
+        }
+        names
+    }
+
+    /// Returns a text key that the load writes and leaves. It is random, so that concurrent runs seldom share it.
+    pub(crate) fn random_key(&self, size: i64) -> Vec<u8> {
+        // Up to four digits, after at least one character of the mark.
+        let count = BASE.pow(size.clamp(2, 5) as u32 - 1);
+        let names = KeyNames::new(Voice::Own, "", size, count);
+        let n = fastrand::u64(..count);
+        self.deletion.get_or_init(|| names.deletion(n, n));
+        names.key(n)
     }
 
     /// Returns a source of random values. Under the name `benchmark`, it repeats one value, as etcd's tool does.

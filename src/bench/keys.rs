@@ -1,6 +1,8 @@
-//! Chooses the key of each request: sequentially, uniformly at random, or with a Zipf distribution.
+//! Chooses the key of each request: sequentially, uniformly at random, or with a Zipf distribution. Also names the keys.
 
-use kv_cmdline::Failure;
+use kv_client::prefix_end;
+use kv_cmdline::{Failure, Voice};
+use kv_text::quote_bytes_for_shell;
 
 /// A prime larger than any key space. Multiplying by it spreads the popular keys over the key space.
 const SCATTER: u128 = (1 << 61) - 1;
@@ -112,9 +114,74 @@ impl Zipf {
     }
 }
 
+/// Begins each key of `kv bench`, so that it differs from the keys of applications. A shell needs no quotes for it.
+const MARK: &[u8] = b"@bench/";
+
+/// The digits of a key's number, in byte order. With so many, the number fits into short keys too.
+const DIGITS: &[u8] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+pub(crate) const BASE: u64 = DIGITS.len() as u64;
+
+/// Builds the keys of a load from their numbers.
+///
+/// `benchmark` has the binary keys of etcd's tool. A key of `kv bench` is text of the same size: [`MARK`], the number, and
+/// padding, as in `@bench/07___`. If the size is too small for that, the mark is shortened, down to its first character.
+pub(crate) struct KeyNames {
+    voice: Voice,
+    /// The text before the number.
+    start: Vec<u8>,
+    digits: u32,
+    /// The size of a key with its prefix, in bytes.
+    size: usize,
+}
+
+impl KeyNames {
+    /// Names `count` keys. Each has `size` bytes after `prefix`.
+    pub(crate) fn new(voice: Voice, prefix: &str, size: i64, count: u64) -> KeyNames {
+        let size = usize::try_from(size).unwrap_or_default();
+        let digits = count.saturating_sub(1).max(1).ilog(BASE) + 1;
+        let mark_bytes = match voice {
+            Voice::Own => size.saturating_sub(digits as usize).clamp(1, MARK.len()),
+            Voice::Etcd => 0,
+        };
+        KeyNames {
+            voice,
+            start: [prefix.as_bytes(), &MARK[..mark_bytes]].concat(),
+            digits,
+            size: prefix.len() + size,
+        }
+    }
+
+    pub(crate) fn key(&self, n: u64) -> Vec<u8> {
+        if self.voice == Voice::Etcd {
+            return [
+                &self.start[..],
+                &binary_key(n, self.size - self.start.len()),
+            ]
+            .concat();
+        }
+
+        let mut key = self.unpadded(n);
+        key.resize(self.size.max(key.len()), b'_');
+        key
+    }
+
+    fn unpadded(&self, n: u64) -> Vec<u8> {
+        let places = (0..self.digits).rev();
+        let digits = places.map(|place| DIGITS[(n / BASE.pow(place) % BASE) as usize]);
+        self.start.iter().copied().chain(digits).collect()
+    }
+
+    /// Returns the command that deletes the keys from number `first` to `last`. A prefix could select more than these.
+    pub(crate) fn deletion(&self, first: u64, last: u64) -> String {
+        let key = quote_bytes_for_shell(&self.unpadded(first));
+        let end = quote_bytes_for_shell(&prefix_end(&self.unpadded(last)));
+        let dashes = if self.start[0] == b'-' { " --" } else { "" };
+        format!("kv del{dashes} {key} {end}")
+    }
+}
+
 /// Builds key number `n` like etcd's tool: a varint, padded with zero bytes to `size`.
-pub(crate) fn key(n: u64, size: i64) -> Vec<u8> {
-    let size = usize::try_from(size).unwrap_or_default();
+fn binary_key(n: u64, size: usize) -> Vec<u8> {
     let mut key = Vec::with_capacity(size.max(10));
     let mut rest = n << 1;
     while rest >= 0x80 {
@@ -143,14 +210,25 @@ mod tests {
 
     #[test]
     fn keys_are_varints_padded_with_zeros() {
-        let cases: [(u64, i64, &[u8]); 4] = [
+        let cases: [(u64, usize, &[u8]); 4] = [
             (0, 4, &[0, 0, 0, 0]),
             (1, 4, &[2, 0, 0, 0]),
             (64, 4, &[0x80, 1, 0, 0]),
             (100_000, 2, &[0xc0, 0x9a, 0x0c]),
         ];
         for (n, size, expected) in cases {
-            assert_eq!(key(n, size), expected, "{n}");
+            assert_eq!(binary_key(n, size), expected, "{n}");
+        }
+    }
+
+    #[test]
+    fn text_keys_are_distinct_and_have_their_size() {
+        for (size, count) in [(2, 62), (3, 63), (4, 10_000), (8, 1), (8, 3844), (40, 3845)] {
+            let names = KeyNames::new(Voice::Own, "a/", size, count);
+            let keys = Vec::from_iter((0..count).map(|n| names.key(n)));
+            assert!(keys.is_sorted_by(|a, b| a < b), "{size} {count}");
+            assert!(keys.iter().all(|key| key.len() as i64 == 2 + size));
+            assert!(keys.concat().iter().all(u8::is_ascii_graphic));
         }
     }
 

@@ -125,7 +125,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     }
 
     let flags = Context::new(voice, &line).connection_flags();
-    let outcome = run(voice, &line);
+    let outcome = run(voice, &line, &flags);
     end(
         voice,
         outcome.map_err(|failure| failure.with_connection_flags(flags)),
@@ -153,7 +153,7 @@ fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {
     }
 }
 
-fn run(voice: Voice, line: &Line<'_>) -> Result<(), Failure> {
+fn run(voice: Voice, line: &Line<'_>, connection_flags: &str) -> Result<(), Failure> {
     if voice == Voice::Etcd && line.shows_help() {
         // Unlike etcdutl, etcd's tool begins its help with the command's description.
         let about = line.command().get_about().cloned().unwrap_or_default();
@@ -209,6 +209,7 @@ fn run(voice: Voice, line: &Line<'_>) -> Result<(), Failure> {
         outcome => outcome?,
     };
     outcome.print(&global)?;
+    report::print_deletion(&global, connection_flags);
     match outcome.failure {
         Some(failure) if interrupt::has_arrived() => Err(Failure::new(Exit::Signal, failure)),
         None if interrupt::has_arrived() => Err(Failure::reported(Exit::Signal)),

@@ -104,6 +104,8 @@ pub(crate) struct Run {
     pub(crate) duration: Duration,
     /// True once the run has stopped waiting for answers.
     has_given_up: Cell<bool>,
+    /// The number of successful requests that no recorder has.
+    unmeasured: Cell<u64>,
 }
 
 /// Estimates when a load ends.
@@ -173,6 +175,7 @@ impl Run {
             voice: global.voice,
             duration: global.duration,
             has_given_up: Cell::new(false),
+            unmeasured: Cell::new(0),
         };
         Ok((run, recorders))
     }
@@ -218,17 +221,20 @@ impl Run {
 
     async fn give_up(&self) {
         let mut successes = 0;
-        let mut last_success = Instant::now();
+        // Add up the intervals instead of reading the clock: a pause of this process, as after Ctrl-Z, is no outage.
+        let mut stalled = Duration::ZERO;
         let mut interrupted = None;
         while !self.has_given_up.get() {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if std::mem::replace(&mut successes, self.successes()) < successes {
-                last_success = Instant::now();
+            stalled += CHECK_INTERVAL;
+            let total = self.successes() + self.unmeasured.get();
+            if std::mem::replace(&mut successes, total) < total {
+                stalled = Duration::ZERO;
             }
             interrupted = interrupted.or(interrupt::has_arrived().then(Instant::now));
 
             let is_over = if self.duration.is_zero() {
-                last_success.elapsed() >= STALL_TIMEOUT
+                stalled >= STALL_TIMEOUT
             } else {
                 self.start.elapsed() >= self.duration + LAST_ANSWERS_TIMEOUT
             };
@@ -236,6 +242,11 @@ impl Run {
                 self.has_given_up.set(true);
             }
         }
+    }
+
+    /// Counts a request that is not in the report, but shows that the cluster works.
+    pub(crate) fn count_unmeasured_success(&self) {
+        self.unmeasured.update(|count| count + 1);
     }
 
     fn successes(&self) -> u64 {

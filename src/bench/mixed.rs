@@ -231,7 +231,13 @@ impl Workload {
             .map(|_| Box::pin(kv.delete(self.all_keys().deletion())));
         let deleted = select_ok(attempts).await;
 
-        let kept = |error| format!("keys may remain below {}: {error}", self.prefix).into();
+        let kept = |error| {
+            let prefix = &self.prefix;
+            global
+                .deletion
+                .get_or_init(|| format!("kv del --prefix {prefix}"));
+            format!("keys may remain below {prefix}: {error}").into()
+        };
         deleted.map(drop).map_err(kept)
     }
 

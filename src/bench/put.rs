@@ -9,7 +9,7 @@ use kv_runtime::{interrupt, task};
 use kv_text::{format_duration, go, human_size};
 
 use super::flags::Global;
-use super::keys::{KeySpace, key};
+use super::keys::KeySpace;
 use super::load;
 use super::recorder::UNANSWERED;
 use super::report::Outcome;
@@ -59,6 +59,7 @@ impl Put {
     pub(crate) async fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let keys = KeySpace::new(self.key_space_size, self.sequential_keys, self.zipf)?;
         let clients = global.connect().await?;
+        let names = global.key_names(&self.prefix, self.key_size, keys.size());
         let value = global.values(self.val_size);
         let compactor = (!self.compact_interval.is_zero()).then(|| {
             let interval = self.compact_interval;
@@ -68,8 +69,7 @@ impl Put {
 
         let plan = global.plan(self.total, self.rate);
         let measured = load::run(global, "put", &clients, plan, |client, n| {
-            let key = [self.prefix.as_bytes(), &key(keys.pick(n), self.key_size)].concat();
-            let request = PutRequest::new(key, value());
+            let request = PutRequest::new(names.key(keys.pick(n)), value());
             async move { client.kv().put(request).await.map(drop) }
         });
         let mut outcome = measured.await?.with_blank_lines();

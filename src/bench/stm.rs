@@ -12,7 +12,7 @@ use kv_client::{Client, QueueEntry, Session};
 use kv_cmdline::Failure;
 
 use super::flags::Global;
-use super::keys::{key, random_bytes};
+use super::keys::{KeyNames, random_bytes};
 use super::load::Run;
 use super::report::Outcome;
 use super::txn::put;
@@ -120,11 +120,11 @@ impl Stm {
     }
 
     /// Picks the distinct keys for one transaction.
-    fn choose(&self) -> Vec<Vec<u8>> {
+    fn choose(&self, names: &KeyNames) -> Vec<Vec<u8>> {
         let mut chosen = BTreeMap::new();
         while (chosen.len() as i64) < self.keys_per_txn {
-            let number = fastrand::i64(..self.keys) as u64;
-            chosen.insert(number, key(number, KEY_BYTES));
+            let number = fastrand::i64(0..self.keys) as u64;
+            chosen.insert(number, names.key(number));
         }
         chosen.into_values().collect()
     }
@@ -137,6 +137,7 @@ impl Stm {
             clients.push((client, lock));
         }
 
+        let names = global.key_names("", KEY_BYTES, self.keys as u64);
         let mut plan = global.plan(self.total, self.rate);
         // With a lock, force a closed loop: each client's lock serves one transaction at a time, so the client must
         // wait for each response.
@@ -145,7 +146,8 @@ impl Stm {
         let (run, [recorder]) = Run::begin(global, ["stm"]).await?;
         run.drive(plan, clients.len(), |job| {
             let (client, lock) = &clients[job.worker % clients.len()];
-            recorder.measure(job.due, lock.around(client, self.apply(client, isolation)))
+            let transaction = self.apply(client, &names, isolation);
+            recorder.measure(job.due, lock.around(client, transaction))
         })
         .await;
 
@@ -161,8 +163,13 @@ impl Stm {
     }
 
     /// Runs one transaction, and retries it until it commits without a conflict.
-    async fn apply(&self, client: &Client, isolation: Isolation) -> kv_client::Result<()> {
-        let keys = self.choose();
+    async fn apply(
+        &self,
+        client: &Client,
+        names: &KeyNames,
+        isolation: Isolation,
+    ) -> kv_client::Result<()> {
+        let keys = self.choose(names);
         let written = keys.len() as i64 * self.txn_wr_percent / 100;
         let written = &keys[..written as usize];
 
@@ -270,7 +277,8 @@ mod tests {
 
     #[test]
     fn a_transaction_has_each_key_once() {
-        let mut keys = stm(&["--keys=5", "--keys-per-txn=5"]).choose();
+        let names = KeyNames::new(kv_cmdline::Voice::Own, "", KEY_BYTES, 5);
+        let mut keys = stm(&["--keys=5", "--keys-per-txn=5"]).choose(&names);
         keys.dedup();
         assert_eq!(keys.len(), 5);
     }

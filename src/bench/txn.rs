@@ -8,7 +8,7 @@ use kv_api::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
 use kv_cmdline::{Failure, OWN, parse};
 
 use super::flags::Global;
-use super::keys::{KeySpace, key};
+use super::keys::KeySpace;
 use super::load;
 use super::load::Run;
 use super::range::{announce, bounds};
@@ -53,13 +53,14 @@ impl TxnPut {
         }
 
         let clients = global.connect().await?;
+        let key_names = global.key_names("", self.key_size, keys.size());
         let value = global.values(self.val_size);
         let puts_per_txn = u64::try_from(self.txn_ops).unwrap_or_default();
 
         let plan = global.plan(self.total, self.rate);
         let measured = load::run(global, "txn-put", &clients, plan, |client, n| {
             let numbers = n * puts_per_txn..(n + 1) * puts_per_txn;
-            let puts = numbers.map(|n| put(key(keys.pick(n), self.key_size), value()));
+            let puts = numbers.map(|n| put(key_names.key(keys.pick(n)), value()));
             let request = TxnRequest::of(puts);
             async move { client.kv().txn(request).await.map(drop) }
         });
@@ -124,6 +125,7 @@ impl TxnMixed {
         let keys = KeySpace::new(self.key_space_size, self.zipf == 0.0, self.zipf)?;
         let linearizable = announce(&self.consistency, global)?;
         let clients = global.connect().await?;
+        let key_names = global.key_names("", self.key_size, keys.size());
         let value = global.values(self.val_size);
         let read = self.read(!linearizable);
         let counts = [AtomicU64::new(0), AtomicU64::new(0)];
@@ -134,7 +136,7 @@ impl TxnMixed {
         run.drive(plan, clients.len(), |job| {
             let writes = fastrand::f64() >= self.rw_ratio / (1.0 + self.rw_ratio);
             let request = if writes {
-                TxnRequest::of([put(key(keys.pick(job.n), self.key_size), value())])
+                TxnRequest::of([put(key_names.key(keys.pick(job.n)), value())])
             } else {
                 read.clone()
             };

@@ -4,22 +4,24 @@
 
 use std::cell::Cell;
 use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use kv_api::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
 use kv_api::mvccpb::Event;
 use kv_client::{Cause, Client, Keys, MAX_UNREAD_BYTES, MAX_UNREAD_RESPONSES};
-use kv_cmdline::Failure;
+use kv_cmdline::{Failure, Voice};
 use kv_runtime::{interrupt, task};
 
 use super::flags::Global;
-use super::keys::{KeySpace, key, random_bytes};
+use super::keys::{KeySpace, random_bytes};
 use super::load::Run;
 use super::pacer::Plan;
 use super::recorder::Recorder;
 use super::report::Outcome;
 
-/// If a stream receives nothing for this long, its remaining events count as missing.
+/// If a stream receives nothing for this long after the last put, its remaining events count as missing.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 const STAMP_BYTES: usize = 8;
 
@@ -110,11 +112,12 @@ struct FanOut {
 impl Watch {
     pub(crate) async fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let keys = KeySpace::new(self.key_space_size, self.sequential_keys, 0.0)?;
+        let names = global.key_names("", self.key_size, keys.size());
         let keys = (0..self.watched_key_total.max(1) as u64).map(|n| keys.pick(n));
         let fan_out = FanOut {
             streams: self.streams,
             watchers_per_stream: self.watch_per_stream,
-            keys: keys.map(|n| key(n, self.key_size)).collect(),
+            keys: keys.map(|n| names.key(n)).collect(),
             prev_kv: false,
             filler: Box::new(Vec::new),
             puts: global.plan(self.put_total, self.put_rate).counted()?,
@@ -140,10 +143,14 @@ impl Watch {
 
 impl WatchLatency {
     pub(crate) async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+        let key = match global.voice {
+            Voice::Own => global.random_key(self.key_size),
+            Voice::Etcd => random_bytes(self.key_size),
+        };
         let fan_out = FanOut {
             streams: self.streams,
             watchers_per_stream: self.watchers_per_stream,
-            keys: vec![random_bytes(self.key_size)],
+            keys: vec![key],
             prev_kv: self.prevkv,
             filler: Box::new(global.values(self.val_size - STAMP_BYTES as i64)),
             puts: global.plan(self.put_total, self.put_rate).counted()?,
@@ -171,11 +178,16 @@ impl WatchLatency {
 
 impl WatchGet {
     pub(crate) async fn run(self, global: &Global) -> Result<Outcome, Failure> {
-        const KEY: &[u8] = b"watchkey";
+        const ETCD_KEY: &[u8] = b"watchkey";
+        let key = match global.voice {
+            Voice::Own => global.key_names("", ETCD_KEY.len() as i64, 1).key(0),
+            Voice::Etcd => ETCD_KEY.to_vec(),
+        };
+
         let clients = global.connect().await?;
         let mut first = 0;
         for n in 0..self.events.max(1) {
-            let request = PutRequest::new(KEY, n.to_string());
+            let request = PutRequest::new(key.clone(), n.to_string());
             let response = global.prepare(clients[0].kv().put(request)).await?;
             let revision = response.header.unwrap_or_default().revision;
             if n == 0 {
@@ -198,14 +210,14 @@ impl WatchGet {
         let (run, [reads]) = Run::begin(global, ["watch-get"]).await?;
         for n in 0..self.watchers.max(0) as usize {
             let stream = n % streams.len();
-            let request = Keys::one(KEY).watch_from(first);
+            let request = Keys::one(&key).watch_from(first);
             streams[stream].add(request, self.events.max(1) as u64)?;
         }
 
         let received = Recorder::new(run.start);
         let is_over = Cell::new(false);
         let listening = async {
-            let received = listen(streams, &run, &received).await;
+            let received = listen(streams, &run, &received, Arc::default()).await;
             is_over.set(true);
             received
         };
@@ -299,23 +311,37 @@ impl FanOut {
             async move {
                 let answer = kv.put(request);
                 if let Some(puts) = puts {
-                    puts.measure(job.due, answer).await;
-                } else if let Err(error) = answer.await {
-                    received.failure(&error.to_string());
+                    return puts.measure(job.due, answer).await;
+                }
+                match answer.await {
+                    Ok(_) => run.count_unmeasured_success(),
+                    Err(error) => received.failure(&error.to_string()),
                 }
             }
         });
 
-        let ((), listened) = tokio::join!(putting, listen(streams, run, received));
+        let is_putting = Arc::new(AtomicBool::new(true));
+        let putting = async {
+            putting.await;
+            is_putting.store(false, Ordering::Relaxed);
+        };
+        let listening = listen(streams, run, received, is_putting.clone());
+        let ((), listened) = tokio::join!(putting, listening);
         listened
     }
 }
 
 /// Reads all streams until each has received its expected events. After a signal, their puts are no longer sent.
-async fn listen(streams: Vec<Stream>, run: &Run, received: &Recorder) -> Result<(), Failure> {
+async fn listen(
+    streams: Vec<Stream>,
+    run: &Run,
+    received: &Recorder,
+    is_putting: Arc<AtomicBool>,
+) -> Result<(), Failure> {
     let mut readers = task::Set::default();
     for stream in streams {
-        readers.spawn("read events", stream.read(run.start, received.clone()));
+        let reader = stream.read(run.start, received.clone(), is_putting.clone());
+        readers.spawn("read events", reader);
     }
 
     let reading = async {
@@ -378,7 +404,7 @@ impl Stream {
     }
 
     /// Reads the expected events, and records the time from each put's due time to its arrival.
-    async fn read(mut self, start: Instant, received: Recorder) {
+    async fn read(mut self, start: Instant, received: Recorder, is_putting: Arc<AtomicBool>) {
         let mut seen = 0;
         let mut arrived = Vec::new();
         let mut ages = Vec::new();
@@ -391,7 +417,9 @@ impl Stream {
                     arrived.push(next);
                 }
             };
-            if tokio::time::timeout(EVENT_TIMEOUT, more).await.is_err() {
+            // The puts may go to the keys of other streams for a long time.
+            let is_due = !is_putting.load(Ordering::Relaxed);
+            if tokio::time::timeout(EVENT_TIMEOUT, more).await.is_err() && is_due {
                 return received.failure("events are missing");
             }
 

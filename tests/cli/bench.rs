@@ -13,7 +13,7 @@ use kv_api::etcdserverpb::watch_request::RequestUnion;
 use kv_api::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, RangeRequest, WatchRequest,
 };
-use kv_client::{Client, Config};
+use kv_client::{Client, Config, Keys};
 use kv_net::rpc::body::{Body, refuse};
 use kv_net::rpc::{Encoding, Method, head, message};
 use kv_net::{Bound, Remote, RequestBody, Service, Settings, Url};
@@ -114,6 +114,8 @@ async fn only_the_name_benchmark_repeats_a_value() {
                 ..Default::default()
             };
             let kvs = client.kv().range(all).await.expect("the keys").kvs;
+            let deleted = client.kv().delete(Keys::all().deletion()).await;
+            deleted.expect("no keys are left");
             let values = std::collections::HashSet::<_>::from_iter(kvs.iter().map(|kv| &kv.value));
             assert_eq!(values.len(), distinct, "{name} {load:?}");
         }

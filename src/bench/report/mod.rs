@@ -13,7 +13,7 @@ pub(crate) mod terminal;
 use std::time::Instant;
 
 use kv_cmdline::terminal::Terminal;
-use kv_cmdline::{Failure, Voice};
+use kv_cmdline::{Failure, Voice, suggestion};
 
 use super::cost::Member;
 use super::flags::{Form, Global};
@@ -128,5 +128,19 @@ impl Outcome {
             kv_cmdline::show(&self.remarks);
         }
         Ok(())
+    }
+}
+
+/// Prints the command that deletes the keys of the load, if it leaves any. Beside JSON, it goes to standard error.
+pub(crate) fn print_deletion(global: &Global, connection_flags: &str) {
+    let Some(command) = global.deletion.get() else {
+        return;
+    };
+
+    let text = format!("To delete the keys of this load:  {command}");
+    let text = suggestion::with_flags(&text, connection_flags);
+    match global.write_out {
+        Form::Json => kv_cmdline::remark(text),
+        _ => kv_cmdline::say(text),
     }
 }
