@@ -47,6 +47,68 @@ fn interrupted_load_removes_its_keys() {
 }
 
 #[test]
+fn killed_check_never_passes_and_keeps_the_keys_of_other_clients() {
+    for program in ["kv", "etcdctl"] {
+        let line = format!(
+            "{program} check perf --prefix=app/ >out 2>&1 & \
+             until kv get a --rev=5 2>/dev/null; do sleep 0.1; done; kv put app/mine 1; kill $!; wait $!"
+        );
+        let cluster = Fixture::new(1);
+        cluster.check(&[(&line, 128 + libc::SIGTERM, ""), ("grep PASS out", 1, "")]);
+        assert_eq!(cluster.sh("kv get --prefix ''").1, "app/mine\n1\n");
+    }
+}
+
+#[test]
+fn bench_leaves_text_keys_and_ends_with_the_command_that_deletes_them() {
+    let cluster = Fixture::new(1);
+    let others = ["-a/mine", "@benjamin", "bench/mine", "watchkey"];
+    for key in others {
+        cluster.check(&[(&format!("kv put -- {key} mine"), 0, "OK")]);
+    }
+    let before = cluster.sh("kv get --prefix ''");
+
+    for (load, key_bytes) in [
+        ("put --total=5", 8),
+        ("put --total=50 --key-space-size=1000000", 8),
+        ("put --total=5 --key-size=3 --prefix=-a/ -w json", 6),
+        ("txn-put --total=2 --txn-ops=62 --key-space-size=62", 8),
+        ("txn-mixed a --total=5 --rw-ratio=0 --key-size=40", 40),
+        ("stm --total=5 --keys=4 --keys-per-txn=2", 16),
+        ("watch --streams=1 --watch-per-stream=1 --put-total=5", 32),
+        ("watch-latency --streams=1 --put-total=5", 32),
+        ("watch-get --watchers=1", 8),
+    ] {
+        let (code, report) = cluster.sh(&format!("kv bench {load}"));
+        assert_eq!(code, 0, "{report}");
+
+        let keys = cluster.sh("kv keys").1;
+        let left = Vec::from_iter(keys.lines().filter(|key| !others.contains(key)));
+        let is_text = |key: &str| key.bytes().all(|byte| byte.is_ascii_graphic());
+        let is_right = |key: &&str| key.len() == key_bytes && is_text(key);
+        assert!(!left.is_empty() && left.iter().all(is_right), "{keys:?}");
+
+        let last = report
+            .lines()
+            .last()
+            .and_then(|line| line.split_once(":  "));
+        let (_, command) = last.expect("a command");
+        cluster.check(&[(&format!("unset ETCDCTL_ENDPOINTS; {command}"), 0, "")]);
+        assert_eq!(cluster.sh("kv get --prefix ''"), before, "{load}");
+    }
+}
+
+#[test]
+#[ignore = "full set: slow"]
+fn bench_reports_no_outage_while_its_puts_go_to_unwatched_keys() {
+    // The one watcher gets the first and the last put, 32 s apart.
+    let line = "kv bench watch --streams=1 --watch-per-stream=1 --watched-key-total=160 --key-space-size=160 \
+                --sequential-keys --put-total=161 --put-rate=5 -w json";
+    let (code, report) = Fixture::new(1).sh(line);
+    assert!(code == 0 && !report.contains("missing"), "{report}");
+}
+
+#[test]
 fn bench_reports_when_the_server_is_silent_at_the_end_of_its_duration() {
     let cluster = Fixture::new(1);
     // The lock is taken, so no transaction gets an answer.

@@ -24,8 +24,10 @@ const PERF_TIME: Duration = Duration::from_secs(60);
 /// After a signal, the writes in progress may take this long, and so may the deletion of the keys.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Number of random bytes after the prefix of each key.
+/// Number of bytes after `--prefix` in each key: the ID of the run, and then random bytes.
 const KEY_BYTES: usize = 256;
+/// Number of hexadecimal digits in the ID of a run.
+const RUN_ID_BYTES: usize = 16;
 /// Number of random bytes in each value.
 const VALUE_BYTES: usize = 1024;
 
@@ -131,8 +133,9 @@ impl Perf {
             .await;
         clean_up(&target, &self.cleanup, context).await?;
 
-        // etcdctl judges the part that has run.
-        if interrupt::has_arrived() && context.voice == Voice::Own {
+        // After SIGINT, etcdctl judges the part that has run.
+        let judges_part = context.voice == Voice::Etcd && !interrupt::is_terminated();
+        if interrupt::has_arrived() && !judges_part {
             return Err(Failure::reported(Exit::Signal));
         }
         verdict(&outcome, rate, context)
@@ -354,7 +357,9 @@ impl Outcome {
     }
 }
 
-/// The key prefix that a check writes to.
+/// The key prefix that a check writes to, and deletes at the end.
+///
+/// Another client may write below `--prefix` meanwhile. So this prefix also has a random ID of the run.
 struct TestPrefix {
     voice: Voice,
     client: Client,
@@ -362,14 +367,13 @@ struct TestPrefix {
 }
 
 impl TestPrefix {
-    /// Fails if the prefix already has keys, because the performance check would count them and then delete them.
-    /// `delete` is the command line that etcdctl suggests for removing them.
+    /// Fails if `prefix` already has keys, as etcdctl does. `delete` is the command line that it suggests then.
     async fn empty(
         prefix: &str,
         delete: &str,
         context: &mut Context,
     ) -> Result<TestPrefix, Failure> {
-        let target = TestPrefix {
+        let mut target = TestPrefix {
             voice: context.voice,
             client: context.client_without_timeout().await?,
             prefix: prefix.as_bytes().to_vec(),
@@ -383,6 +387,8 @@ impl TestPrefix {
         };
         let response = target.client.kv().range(request).await?;
         if response.kvs.is_empty() {
+            let id = format!("{:0RUN_ID_BYTES$x}", fastrand::u64(..));
+            target.prefix.extend(id.bytes());
             return Ok(target);
         }
 
@@ -454,8 +460,9 @@ impl TestPrefix {
 
 fn put(prefix: &[u8]) -> PutRequest {
     let random = |length| std::iter::repeat_with(|| fastrand::u8(..)).take(length);
+    let suffix = random(KEY_BYTES - RUN_ID_BYTES);
     PutRequest {
-        key: prefix.iter().copied().chain(random(KEY_BYTES)).collect(),
+        key: prefix.iter().copied().chain(suffix).collect(),
         value: random(VALUE_BYTES).collect(),
         ..Default::default()
     }
