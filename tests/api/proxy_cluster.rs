@@ -164,15 +164,22 @@ async fn serializable_ordering_also_applies_to_a_namespace() {
     let flags = ["--namespace=/n/", "--experimental-serializable-ordering"];
     let proxy = Proxy::in_front_of(&servers[..1], dir.path(), &flags);
     let client = proxy.client().await;
+    let other = Proxy::in_front_of(&servers[..1], dir.path(), &flags[..1]);
+    let unordered = other.client().await;
     put(&client, "a").await;
     servers[1].kill();
+
     let request = RangeRequest {
         key: b"a".to_vec(),
         serializable: true,
         ..Default::default()
     };
+    let read = unordered.kv().range(request.clone()).await;
+    assert_eq!(read.expect("no quorum is needed").count, 1);
+
     let client = client.with_timeout(Some(Duration::from_secs(1)));
-    assert!(client.kv().range(request).await.is_err());
+    let read = client.kv().range(request).await;
+    assert_eq!(read, Err(kv_client::Error::DeadlineExceeded));
 }
 
 /// While this is switched on, it holds back the bytes in a TCP proxy.
