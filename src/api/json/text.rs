@@ -1,6 +1,7 @@
 //! Serializes values with the same escapes as Go.
 
 use std::io;
+use std::ops::BitOr;
 
 use serde::Serialize;
 use serde_json::Serializer;
@@ -28,8 +29,12 @@ impl Formatter for Escape {
     where
         W: io::Write + ?Sized,
     {
+        // Most strings have no such character. Without an early exit, the compiler checks many bytes at once.
+        let is_suspect = |byte: u8| matches!(byte, b'<' | b'>' | b'&') || !byte.is_ascii();
+        let suspects = fragment.bytes().map(is_suspect);
+
         let mut start = 0;
-        if *self == Escape::Html {
+        if *self == Escape::Html && suspects.fold(false, BitOr::bitor) {
             for (at, character) in fragment.char_indices() {
                 if matches!(character, '<' | '>' | '&' | '\u{2028}' | '\u{2029}') {
                     write!(
