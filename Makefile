@@ -46,7 +46,7 @@ dist: ## Build the archives, packages and image of a release in target/packages
 generate: $(if $(KV),,build) ## Write man/, completions/ and the reference again; WHAT=recording writes docs/local.svg
 	packaging/generate "$(BINARY)" $(WHAT)
 
-docs: ## Build the book in target/book, and check its links and its length
+docs: ## Build the book in target/book, and check its links
 	@tests/run docs
 
 format: ## Format the Rust code

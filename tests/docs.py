@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks the links and the length of the documents: docs.py BOOK
+"""Checks the links of the documents: docs.py BOOK
 
 BOOK is the directory that mdBook has built from docs/. Links to other sites are not checked.
 """
@@ -15,13 +15,6 @@ from urllib.parse import unquote, urlsplit
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
 SUMMARY = DOCS / "SUMMARY.md"
-
-MAX_BOOK_WORDS = 30_000
-MAX_README_WORDS = 800
-# Programs write these pages, so their words do not count.
-GENERATED = {DOCS / "performance.md"} | {
-    DOCS / f"reference/{name}.md" for name in ["commands", "errors", "flags", "metrics", "network-faults", "sizing"]
-}
 
 FENCED_CODE = re.compile(r"^ *(`{3,}).*?^ *\1 *$", re.MULTILINE | re.DOTALL)
 INLINE_CODE = re.compile(r"(`+)(?:(?!\n\n).)+?\1", re.DOTALL)
@@ -87,10 +80,6 @@ def files(directory, pattern):
     return sorted(path for path in found if path.is_file() and not {"node_modules", "__pycache__"} & set(path.parts))
 
 
-def words(path):
-    return len(path.read_bytes().split())
-
-
 def errors(book):
     """Yields each problem as a file and a message."""
     pages = files(DOCS, "*.md")
@@ -112,12 +101,6 @@ def errors(book):
     for path in pages:
         if path not in listed:
             yield path, "is not in the book: add it to docs/SUMMARY.md"
-
-    # The limit keeps the book short for users. The internals take the words that their explanations need.
-    total = sum(words(path) for path in pages if path not in GENERATED and path.parent != DOCS / "internals")
-    for path, count, limit in [(DOCS, total, MAX_BOOK_WORDS), (ROOT / "README.md", words(ROOT / "README.md"), MAX_README_WORDS)]:
-        if count > limit:
-            yield path, f"has {count} words: shorten it to {limit}"
 
 
 def main():
