@@ -185,8 +185,11 @@ impl MemberChanges {
                 cluster.check_add(change.new_id, urls, learner, rules.max_learners)?;
             }
             Some(Change::Remove(request)) => {
-                cluster.check_member(request.id)?;
-                if is_strict {
+                // A member that was added, and has never started, has no vote. A recovery can add two of them, and the
+                // strict check would then let the operator remove neither.
+                let member = cluster.check_member(request.id)?;
+                let is_only_added = member.name.is_empty() && !node.has_vote(request.id);
+                if is_strict && !is_only_added {
                     check_strict_remove(node, cluster, request.id, connected)?;
                 }
             }
