@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use kv_base::Reason;
-use kv_cmdline::{Failure, Format, Grid, parse, progress};
+use kv_cmdline::{Failure, Format, Grid, Voice, parse, progress};
 use kv_net::Url;
 use kv_offline::database;
 use kv_offline::database::Database;
@@ -13,7 +13,7 @@ use kv_output::{JsonStyle, Page, Render};
 use kv_raft::{InitialCluster, InitialFlags};
 use kv_runtime::interrupt;
 use kv_state::machine::snapshot::{ReadError, Status};
-use kv_text::human_size;
+use kv_text::{human_size, quote_for_shell};
 use serde_json::{Value, json};
 use tracing::info;
 
@@ -219,15 +219,50 @@ impl Restore {
         made.map_err(Reason::from)?;
         log_step("restored snapshot");
 
-        if progress::is_shown(globals.voice) {
-            let data = kv_text::quote_for_shell(&data.to_string_lossy());
-            kv_cmdline::remark(format_args!(
-                "Restored. Start `kv server` with the member's usual flags, and:  --data-dir={data}"
-            ));
+        if globals.voice == Voice::Own {
+            let cluster_id = planned.identity(&status).cluster_id;
+            kv_cmdline::remark(self.next_steps(path, &data, cluster_id));
         }
 
         let json = json!({ "data_dir": data.to_string_lossy(), "keys": status.total_keys });
         globals.reporter().json(json)
+    }
+
+    /// Says which cluster the restore has made, and how to start it.
+    fn next_steps(&self, file: &Path, data: &Path, cluster_id: u64) -> String {
+        let [file, data] = [file, data].map(|path| quote_for_shell(&path.to_string_lossy()));
+        let mut directories = format!("--data-dir={data}");
+        if !self.wal_dir.is_empty() {
+            directories += &format!(" --wal-dir={}", quote_for_shell(&self.wal_dir));
+        }
+
+        let name = &self.name;
+        let cluster = InitialCluster::parse(&self.initial_cluster);
+        let members = cluster.members().into_iter().flatten();
+        let others = members.map(|(name, _)| name.as_str());
+        let others = Vec::from_iter(others.filter(|other| other != name)).join(", ");
+
+        let mut text = if others.is_empty() {
+            format!(
+                "Restored the new cluster {cluster_id:x}. Its only member is {name}, at {}.\n\
+                 To run it as one server, add its usual flags to this:  kv server {directories}\n\
+                 For three members, do not repeat this on each: they would be three clusters. Instead, on one member \
+                 without data, add its usual flags to this:  kv server --recover-from={file}",
+                self.initial_advertise_peer_urls
+            )
+        } else {
+            format!(
+                "Restored {name}, a member of the new cluster {cluster_id:x} with {others}.\n\
+                 Restore the same file for each of them, with the same --initial-cluster. Each must report this cluster ID.\n\
+                 Then start each member with its usual flags, here added to this:  kv server {directories}"
+            )
+        };
+
+        if self.bump_revision == 0 {
+            text += "\nWarning: the revisions after the snapshot are used again, so a resumed watch can silently miss changes. \
+                     Restart the clients that watch or cache keys, or restore with --bump-revision=1000000000 --mark-compacted.";
+        }
+        text
     }
 
     fn restore(&self) -> Result<kv_raft::Restore, Failure> {

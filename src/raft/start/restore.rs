@@ -210,7 +210,7 @@ impl Planned {
     }
 
     /// Returns the identity. The member ID is derived from the flags; the cluster ID also depends on the restored data.
-    fn identity(&self, status: &Status) -> Identity {
+    pub fn identity(&self, status: &Status) -> Identity {
         let ids: Vec<u64> = self.plan.members.keys().copied().collect();
         let data = [status.state_hash, self.restore.skipped];
         Identity {
