@@ -20,6 +20,7 @@ data:
     initial-advertise-peer-urls: https://kv-0.kv-members.default.svc:2380
     host: kv,kv.default,kv.default.svc,kv.default.svc.cluster.local
     join: kv-0.kv-members.default.svc,kv-1.kv-members.default.svc,kv-2.kv-members.default.svc
+    recover-strict: true
     data-dir: /var/lib/etcd/data
     cluster-key-file: /etc/kv/key/cluster.key
     listen-metrics-urls: http://0.0.0.0:2381
@@ -31,6 +32,7 @@ data:
     initial-advertise-peer-urls: https://kv-1.kv-members.default.svc:2380
     host: kv,kv.default,kv.default.svc,kv.default.svc.cluster.local
     join: kv-0.kv-members.default.svc,kv-1.kv-members.default.svc,kv-2.kv-members.default.svc
+    recover-strict: true
     data-dir: /var/lib/etcd/data
     cluster-key-file: /etc/kv/key/cluster.key
     listen-metrics-urls: http://0.0.0.0:2381
@@ -42,6 +44,7 @@ data:
     initial-advertise-peer-urls: https://kv-2.kv-members.default.svc:2380
     host: kv,kv.default,kv.default.svc,kv.default.svc.cluster.local
     join: kv-0.kv-members.default.svc,kv-1.kv-members.default.svc,kv-2.kv-members.default.svc
+    recover-strict: true
     data-dir: /var/lib/etcd/data
     cluster-key-file: /etc/kv/key/cluster.key
     listen-metrics-urls: http://0.0.0.0:2381

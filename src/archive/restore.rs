@@ -86,13 +86,19 @@ impl Restore {
         });
 
         let file = quote_for_shell(&self.file.to_string_lossy());
-        let tool = if is_for_etcd { "etcdutl" } else { "kv utl" };
+        let next = if is_for_etcd {
+            format!(
+                "Next, on each member, with its --name, --data-dir and cluster flags:\n  \
+                 etcdutl snapshot restore {file} --bump-revision={bump} --mark-compacted"
+            )
+        } else {
+            format!(
+                "Next, stop all members, and move their data aside. Then, on one member, add its usual flags to this:\n  \
+                 kv server --recover-from={file}"
+            )
+        };
         let keys = kv_text::counted(keys as usize, "key");
-        let text = format!(
-            "Restored {moment} to {file}: {keys}.\n\
-             Next, on each member, with its --name, --data-dir and cluster flags:\n  \
-             {tool} snapshot restore {file} --bump-revision={bump} --mark-compacted"
-        );
+        let text = format!("Restored {moment} to {file}: {keys}.\n{next}");
         reporter.result(text, json)
     }
 

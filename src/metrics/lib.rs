@@ -265,6 +265,7 @@ table! {
     REQUIRES_CERTIFICATE: IntGaugeVec = gauges("kv_tls_requires_certificate", "1 if all URLs of the client port or of the peer port require a certificate", &["port"]);
     INCARNATION: IntGaugeVec = gauges("kv_cluster_incarnation", "1 for the number that tells this cluster from others with its ID", &["incarnation"]);
     PEER_URL_MISMATCH: IntGaugeVec = gauges("kv_peer_url_mismatch", "1 for the peer URLs of this member's flags, if the member list has only URLs that it does not serve", &["urls"]);
+    FORCE_NEW_CLUSTER: IntGauge = gauge("kv_force_new_cluster", "1 if this member was started with --force-new-cluster");
     KV_VERSION: IntGaugeVec = gauges("kv_version", "1 for the version of kv that runs", &["version"]);
     FORMAT_LEVEL: IntGauge = gauge("kv_format_level", "The highest format level of log entries that this member can apply");
     DISK_FREE: IntGauge = gauge("kv_disk_free_bytes", "Free space on the disk of the data or of the log, whichever has less");

@@ -314,7 +314,7 @@ impl MemberState {
         {
             kv_cmdline::remark(format_args!(
                 "Warning: the write-ahead log in {} may have changes that are not in this database yet. To include them, \
-                 start and stop the member once, with --force-new-cluster if the other members are lost.",
+                 start and stop the member once. If the other members are lost, add --recover to its command instead.",
                 log.display()
             ));
         }

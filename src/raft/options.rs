@@ -24,7 +24,7 @@ pub struct Options {
     pub initial: InitialFlags,
     /// Removes all other members and continues with this member's data.
     pub force_new_cluster: bool,
-    /// With `force_new_cluster`: continues at a revision that no client has seen, and compacts all earlier ones.
+    /// With `force_new_cluster`, or without other members: continues at a revision that no client has seen, and compacts all earlier ones.
     pub raise_revision: bool,
     pub rules: MembershipRules,
     /// The etcd version that this member reports to its peers.

@@ -64,6 +64,8 @@ type Resolve = fn(&str) -> Option<String>;
 #[serde(rename_all = "camelCase")]
 struct Row {
     id: u64,
+    #[serde(default)]
+    name: String,
     #[serde(rename = "peerURLs")]
     peer_urls: Vec<String>,
     #[serde(default)]
@@ -89,13 +91,20 @@ pub(crate) fn others(config: &Config) -> Vec<Url> {
         return others;
     }
 
+    other_founders(config).into_values().flatten().collect()
+}
+
+/// The other members in `--initial-cluster`.
+pub(crate) fn other_founders(config: &Config) -> Members {
     // As in etcd, a member with data ignores an invalid value. For a member without data, `Config::bootstrap_members`
     // reports the error.
-    let Ok(members) = config.initial_cluster.members() else {
-        return Vec::new();
-    };
-    let others = members.iter().filter(|(name, _)| **name != config.name);
-    others.flat_map(|(_, urls)| urls).cloned().collect()
+    let mut members = config
+        .initial_cluster
+        .members()
+        .cloned()
+        .unwrap_or_default();
+    members.remove(&config.name);
+    members
 }
 
 pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
@@ -122,6 +131,7 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
 
     let members = list.rows.into_iter().map(|row| Member {
         id: row.id,
+        name: row.name,
         peer_urls: row.peer_urls,
         client_urls: row.client_urls,
         ..Member::default()
@@ -137,7 +147,7 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
 }
 
 /// Describes a failed request. Waiting does not help if either side has rejected a certificate.
-fn failure(url: &Url, error: &io::Error) -> Reply {
+pub(crate) fn failure(url: &Url, error: &io::Error) -> Reply {
     match (
         tls::refusal(error),
         url.target().address.dial_failure(error),
@@ -371,6 +381,7 @@ mod tests {
         ]);
         let row = |id, urls: &[&str]| Row {
             id,
+            name: String::new(),
             peer_urls: urls.iter().map(|url| url.to_string()).collect(),
             is_learner: false,
             client_urls: Vec::new(),

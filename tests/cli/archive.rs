@@ -162,7 +162,7 @@ fn restore_after_an_empty_start_asks_and_offers_the_data_first() {
     History … began empty at …, and ends with 5 keys in revision 6 at …
     $ $(grep -m1 -o 'kv archive restore .*' asked) >restored 2>named; grep History named
     History … began empty at …, and ends with 5 keys in revision 6 at …
-    $ mv default.etcd empty.etcd; $(grep -o 'kv utl snapshot restore .*' restored) >/dev/null 2>&1
+    $ mv default.etcd empty.etcd; $(grep -o 'kv server --recover-from.*' restored) >/dev/null 2>&1
     $ kv server 2>server.log & kv get --prefix '' --keys-only
     old/1
     old/2

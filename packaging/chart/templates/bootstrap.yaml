@@ -173,6 +173,7 @@ spec:
             {{- else }}
             - --recover-from=/tmp/snapshot.db
             {{- end }}
+            - --recover-strict
             - --name={{ $member }}
             - --data-dir=/var/lib/etcd/data
             - --initial-advertise-peer-urls=https://{{ $member }}.{{ $domain }}:2380

@@ -21,6 +21,7 @@ data:
     initial-advertise-peer-urls: https://{{ $name }}-{{ $number }}.{{ $domain }}:2380
     host: {{ $service }}
     join: {{ join "," $hosts }}
+    recover-strict: true
     data-dir: /var/lib/etcd/data
     cluster-key-file: /etc/kv/key/cluster.key
     listen-metrics-urls: http://0.0.0.0:2381

@@ -67,15 +67,15 @@ pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
     let revisions = voters.filter_map(|node| Some((node.revision()?, node)));
     if let Some((revision, node)) = revisions.max_by_key(|(revision, _)| *revision) {
         let name = cluster.name_of(node);
-        let more_flags = if cluster.runs_kv() {
-            " --raise-revision"
+        let steps = if cluster.runs_kv() {
+            "Disable the services of the lost members. Then, as the user of this member, run its usual command once with \
+             one more flag, for example:  kv server --config-file=FILE --recover"
         } else {
-            ""
+            "Stop it, and copy its data directory. Disable all other members. Then start it once with --force-new-cluster."
         };
         fix += &format!(
             "\nOnly if they are lost for good, continue with {name}, which is at revision {revision}. The writes that it \
-             has not received are lost. Stop it, and copy its data directory. Disable all other members. Then start \
-             it once with --force-new-cluster{more_flags}.\n\
+             has not received are lost. {steps}\n\
              Restore a backup only if no member is left: that loses all writes since the backup."
         );
     }

@@ -57,6 +57,21 @@ pub(crate) fn never_started(cluster: &Cluster) -> Vec<Finding> {
     absent.map(report).collect()
 }
 
+pub(crate) fn force_flag(cluster: &Cluster) -> Vec<Finding> {
+    let forced = cluster
+        .running()
+        .filter(|node| node.metrics.get("kv_force_new_cluster") == Some(1.0));
+    let report = |name| {
+        finding(
+            Level::Risk,
+            format!("{name} runs with --force-new-cluster"),
+            "a restart ignores the flag, but after one start without it, the flag removes all other members again",
+            "Remove it and --raise-revision from the member's unit or configuration file, and restart the member.",
+        )
+    };
+    forced.map(|node| report(cluster.name_of(node))).collect()
+}
+
 pub(crate) fn same_name(cluster: &Cluster) -> Vec<Finding> {
     let mut seen = BTreeSet::new();
     let named = cluster

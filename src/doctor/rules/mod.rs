@@ -104,6 +104,7 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
     ("single-member", members::single_member),
     ("even-members", members::even_members),
     ("never-started", members::never_started),
+    ("force-flag", members::force_flag),
     ("same-name", members::same_name),
     ("learner", members::learner),
     ("client-rejected", performance::client_rejected),

@@ -525,6 +525,7 @@ fn each_rule_detects_its_condition() {
                 &format!("kv_cluster_key{{generations=\"2\"}} 1\n{open}"),
             );
         }),
+        (&["force-flag"], |c| show(c, "", "kv_force_new_cluster 1\n")),
         (&["shared-ca"], |c| show(c, "", "kv_tls_shared_ca 1\n")),
         (&["clock"], |c| c.nodes[1].clock = Some(-60)),
         (&["certificate"], |c| {

@@ -14,17 +14,17 @@ use crate::identity::Identity;
 /// The message of a founder that meets a running cluster with another token.
 pub(super) const OTHER_TOKEN: &str = "cluster ID mismatch: a running cluster was founded with another --initial-cluster-token \
     or --initial-cluster, so this member does not join it. If this member belongs to that cluster, correct these flags, \
-    or start it with --initial-cluster-state=existing and an empty data directory";
+    or start it with --initial-cluster-state=existing";
 
 pub(super) const HAS_DATA: &str = "--init: the data directory already has a member; start it without --init. If its \
     cluster is no longer needed, move the directory away first";
 
 const NO_OTHERS: &str = "no other member is known. To get the data of other members, start this member with --join, or with an \
-    --initial-cluster that lists them. To keep its own data instead, stop them, and start it once with --force-new-cluster";
+    --initial-cluster that lists them. To keep its own data instead, stop them, and add --recover once to its command";
 
 pub(super) const CHOOSE_HISTORY: &str = "To join the others, move the data directory away, and start this member with \
-    --join, or with an --initial-cluster that lists them. To keep its own data instead, stop them, and start it once with \
-    --force-new-cluster";
+    --join, or with an --initial-cluster that lists them. To keep its own data instead, stop them, and add --recover once \
+    to its command";
 
 /// What the member's directories contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,9 +12,9 @@ use kv_base::{Fault, reason};
 use tracing::warn;
 
 use super::decide::describe;
-use super::judge::{Finding, Leader, Relation, Ruling, Situation, Standing, judge};
+use super::judge::{Finding, Leader, Relation, Ruling, Standing, judge};
 use super::newcomer::MIN_PAUSE;
-use super::{PeerPort, Reply, Roster};
+use super::{Reply, Roster};
 use crate::identity::Identity;
 use crate::log::entry::Peer;
 use crate::node::Node;
@@ -24,24 +24,17 @@ use crate::peers::wire::{Connect, Lane};
 impl Standing {
     /// Returns the standing of a running member, if it is alone.
     pub fn of_lone(node: &Node) -> Option<Standing> {
-        let is_applied = node.is_leader() && node.log().is_alone();
-        is_applied.then(|| Standing {
+        let standing = node.is_settled_sole_voter().then(|| Standing {
             own: node.identity(),
             cluster: node.cluster(),
             is_forcing: false,
-        })
+            is_sole_voter: true,
+        });
+        standing.filter(|standing| !standing.has_others())
     }
 
-    /// Asks the addresses of `--join`, and fails if this member must not start beside their cluster.
-    pub async fn ask_join(&self, port: &dyn PeerPort) -> Result<(), Fault> {
-        if self.situation() == Situation::WithOthers {
-            return Ok(());
-        }
-        self.check_join(&port.clusters().await)
-    }
-
-    /// Checks the replies of the addresses of `--join`.
-    pub fn check_join(&self, replies: &[Reply]) -> Result<(), Fault> {
+    /// Checks the replies of the addresses in `flag`, which is `--join` or `--initial-cluster`.
+    pub fn check_listed(&self, flag: &str, replies: &[Reply]) -> Result<(), Fault> {
         let Some(other) = self.contradiction(replies, Finding::AtJoin) else {
             return Ok(());
         };
@@ -51,8 +44,11 @@ impl Standing {
             )));
         }
         Err(Fault::CannotJoin(reason!(
-            "this member is a cluster of its own, but --join leads to another one ({other}). Its files are kept, and have \
-             the only copy of its writes. To join that cluster, move the data directory away. Otherwise correct --join"
+            "this member is a cluster of its own, but {flag} leads to another one ({other}). \
+             Its files are kept, and have the only copy of its writes. To join that cluster, move this member's data \
+             directory aside. If the members were restored or recovered one by one, stop them all, add --recover once to \
+             the command of the one with the right data, and do what it prints. If the other cluster is unrelated, \
+             remove its address from {flag}"
         )))
     }
 
@@ -131,8 +127,8 @@ impl Standing {
 
 fn second_cluster(evidence: &str) -> Fault {
     Fault::Misconfigured(reason!(
-        "--force-new-cluster: {evidence}, and this one would become a second cluster with the same clients. Start it \
-         without the flag, or stop the others first"
+        "{evidence}, and this one would become a second cluster with the same clients. Start it without \
+         --force-new-cluster and --recover, or stop the others first"
     ))
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use kv_state::cluster::Cluster;
 
-use super::Roster;
+use super::{Reply, Roster};
 use crate::identity::Identity;
 
 /// What a member's own files and flags say about it.
@@ -16,6 +16,8 @@ pub struct Standing {
     pub cluster: Arc<Cluster>,
     /// True if `--force-new-cluster` is about to remove the other members.
     pub(crate) is_forcing: bool,
+    /// True if no other member has a vote.
+    pub(crate) is_sole_voter: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +25,7 @@ pub(super) enum Situation {
     /// The data lists other members. Raft protects it.
     WithOthers,
     Forcing,
-    /// Alone, after `--force-new-cluster`.
+    /// Alone, after `--force-new-cluster` or `--recover`.
     Forced,
     /// Alone, and founded without data. Only this can happen without the operator's decision.
     Founder,
@@ -39,6 +41,8 @@ pub(super) enum Relation {
     Ahead,
     /// It has the ID of this member's cluster, and another incarnation.
     Twin,
+    /// A twin that has removed this member, as a second recovery of the same cluster does.
+    Rival,
     /// It has another ID, but a member with this member's ID has run in it.
     Restored,
     Unrelated,
@@ -53,7 +57,8 @@ pub(super) enum Leader {
 /// An answer to this member's own question.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Finding {
-    /// The cluster at an address of `--join`.
+    /// The cluster at an address of `--join`, or one at an address of `--initial-cluster` from which this member
+    /// [is split](Standing::is_split_from).
     AtJoin(Relation, Leader),
     /// The cluster at the address of an unknown member that has connected.
     AtCaller(Relation, Leader),
@@ -81,11 +86,13 @@ pub(super) fn judge(situation: Situation, finding: Finding) -> Ruling {
 
         // This member has lost the data of that cluster, which may lack a leader for that very reason.
         (_, AtJoin(Ahead, _) | AtCaller(Ahead, _)) => Stop,
-        (Founder, AtJoin(Twin | Restored, _) | AtCaller(Twin | Restored, _)) => Stop,
+        (Founder, AtJoin(Twin | Rival | Restored, _) | AtCaller(Twin | Rival | Restored, _)) => {
+            Stop
+        }
 
         // The operator has chosen this member's data over that of its former peers.
         (Forced, AtJoin(Twin, _)) => Run,
-        (_, AtJoin(Twin | Restored | Unrelated, Leader::Alive)) => Stop,
+        (_, AtJoin(Twin | Rival | Restored | Unrelated, Leader::Alive)) => Stop,
         _ => Run,
     }
 }
@@ -93,10 +100,9 @@ pub(super) fn judge(situation: Situation, finding: Finding) -> Ruling {
 impl Standing {
     pub(super) fn situation(&self) -> Situation {
         let cluster = &self.cluster;
-        let ids = cluster.members().map(|member| member.id);
         if self.is_forcing {
             Situation::Forcing
-        } else if ids.ne([self.own.member_id]) {
+        } else if self.has_others() {
             Situation::WithOthers
         } else if cluster.is_forced() {
             Situation::Forced
@@ -105,6 +111,45 @@ impl Standing {
         } else {
             Situation::Alone
         }
+    }
+
+    /// Returns true if this member keeps other members. Those that a recovery has added count once they have started.
+    pub fn has_others(&self) -> bool {
+        let ids = self.cluster.members().map(|member| member.id);
+        ids.ne([self.own.member_id]) && !self.is_forcing && !self.is_recovered()
+    }
+
+    /// Returns true if this member was forced or restored, and has had no other member since.
+    pub fn is_recovered(&self) -> bool {
+        let cluster = &self.cluster;
+        let has_started = |id| id != self.own.member_id && cluster.has_started(id);
+        if !self.is_sole_voter || cluster.members().any(|member| has_started(member.id)) {
+            return false;
+        }
+
+        // A restore forgets the former members. A cluster that has shrunk to one member does not.
+        let is_founded = self.own.is_sole_founder() || cluster.is_imported();
+        cluster.is_forced() || !is_founded && !cluster.removed().any(has_started)
+    }
+
+    /// Returns true if the cluster in `reply` is meant to be one with this member, whose peer URLs are `own_urls`.
+    /// `--initial-cluster` has the member `name` at the address that has replied.
+    ///
+    /// That flag is often years old, and its addresses may have other uses now. For example, an operator restores a backup
+    /// on the former machine of B, to copy a few keys. That server must not stop A. So it must also have B's name, and
+    /// either list this member, or have the same origin.
+    pub fn is_split_from(&self, reply: &Reply, name: &str, own_urls: &[String]) -> bool {
+        let Reply::Clusters(found) = reply else {
+            return false;
+        };
+        found.iter().any(|roster| {
+            let members = &roster.members;
+            let has_name = members.iter().any(|member| member.name == name);
+            let mut urls = members.iter().flat_map(|member| &member.peer_urls);
+            let lists_this_member = urls.any(|url| own_urls.contains(url));
+            let has_same_id = roster.cluster_id == self.own.cluster_id;
+            has_name && (lists_this_member || has_same_id || roster.is_restored_alone())
+        })
     }
 
     pub(super) fn relation(&self, roster: &Roster) -> Relation {
@@ -123,6 +168,8 @@ impl Standing {
             Relation::Own
         } else if has_same_history {
             Relation::Ahead
+        } else if has_same_id && roster.removed.contains(&id) {
+            Relation::Rival
         } else if has_same_id {
             Relation::Twin
         } else if has_run_there || roster.removed.contains(&id) {
@@ -130,5 +177,19 @@ impl Standing {
         } else {
             Relation::Unrelated
         }
+    }
+}
+
+impl Roster {
+    /// Returns true if the cluster has only ever had one member, and that member has not founded it.
+    fn is_restored_alone(&self) -> bool {
+        let [member] = &self.members[..] else {
+            return false;
+        };
+        let identity = Identity {
+            cluster_id: self.cluster_id,
+            member_id: member.id,
+        };
+        self.removed.is_empty() && !identity.is_sole_founder()
     }
 }

@@ -474,7 +474,7 @@ impl Newcomer {
                 let explain = |why| {
                     format!(
                         "cannot join the cluster: {why}. A majority of its members must run. If most of them have lost their \
-                     data, restart one that still has it with --force-new-cluster"
+                     data, add --recover once to the command of one that still has it"
                     )
                 };
                 return Err(reason.map(explain));

@@ -152,12 +152,13 @@ fn member_with_data_stops_only_as_the_books_table_says() {
         ("ahead", Relation::Ahead),
         ("own", Relation::Own),
         ("twin", Relation::Twin),
+        ("rival", Relation::Rival),
         ("restored", Relation::Restored),
         ("unrelated", Relation::Unrelated),
     ];
     let leaders = [("alive", Leader::Alive), ("missing", Leader::Missing)];
     let sources = [
-        ("`--join`", Finding::AtJoin as fn(_, _) -> _),
+        ("its flags", Finding::AtJoin as fn(_, _) -> _),
         ("callers", Finding::AtCaller),
     ];
     let of_members = [

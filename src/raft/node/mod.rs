@@ -185,7 +185,7 @@ impl Node {
             environment,
             mut opened,
         } = unstarted;
-        let is_forced = options.force_new_cluster;
+        let is_forced = options.force_new_cluster || opened.standing.is_forcing;
 
         if opened.standing.is_forcing {
             let timeout = 2 * options.timing.election;

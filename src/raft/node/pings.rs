@@ -22,6 +22,11 @@ use crate::peers::link::{Answer, Ask, LinkError};
 use crate::peers::wire::Lane;
 use crate::timing::Timing;
 
+/// How a member with the data of a former cluster becomes a member of the current one.
+const JOIN_AGAIN: &str = "To add a refused member to the working cluster, stop it, move its data directory aside, and \
+    start it as always. Without --join, `kv member list` must show its address: if not, first run \
+    `kv member add NAME --peer-urls=URL`, and start it with the settings that this prints";
+
 impl Node {
     /// Pings the other members until this member stops.
     pub(crate) async fn watch_peers(self) {
@@ -193,18 +198,16 @@ impl Node {
             return warn!(
                 "foreign-members" = ?raw(members),
                 "refusing members of another cluster: they have another --initial-cluster-token, a backup was restored, \
-                 or members were started without their data. The refused members may have the only copy of your data. If you do not need it: to add them \
-                 to this cluster, stop them, empty their data directories and start them with \
-                 --initial-cluster-state=existing"
+                 this cluster was recovered, or members were started without their data. The refused members may have \
+                 the only copy of some writes. {JOIN_AGAIN}"
             );
         }
         error!(
             "foreign-members" = ?raw(members),
             "other members belong to another cluster: they have another --initial-cluster-token, a backup was restored, \
-             or members were started without their data or with --force-new-cluster. Before you delete anything, check whether the other members have \
-             your data, with `kv endpoint status --endpoints=OTHER_MEMBERS`. If not, stop them, and restart this member with \
-             --force-new-cluster. If they do, stop this member, empty its data directory, and start it with \
-             --initial-cluster-state=existing"
+             they were recovered without this member, or were started without their data. Find out which side has your \
+             data, with `kv doctor --endpoints=ALL_MEMBERS`. If only this member has it, stop the others, and add --recover \
+             once to this member's command. Otherwise: {JOIN_AGAIN}"
         );
     }
 

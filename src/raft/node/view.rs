@@ -353,6 +353,13 @@ impl Node {
         (*stored.log_id(), stored.membership().clone())
     }
 
+    /// Returns true if this member leads as the only voter, and has applied the newest membership.
+    pub(crate) fn is_settled_sole_voter(&self) -> bool {
+        let (log_id, members) = self.effective();
+        let is_applied = self.state().index() >= log_id.map_or(0, |id| id.index());
+        self.is_leader() && is_applied && members.voter_ids().eq([self.identity().member_id])
+    }
+
     pub(crate) fn vote(&self) -> Vote {
         self.0.raft.server_metrics().borrow_watched().vote
     }

@@ -96,12 +96,7 @@ impl Opened {
         let machine = checkpoint.restore(&tables, &options.machine)?;
         let ahead_of_log = align_log(options, &**disk, &dir, &log, &machine, was_replaced)?;
 
-        let standing = Standing {
-            own: identity,
-            cluster: Arc::new(newest_cluster(&log, &machine)?),
-            // As in etcd, the flag has no effect on a member without a log.
-            is_forcing: options.force_new_cluster && dir.has_log,
-        };
+        let standing = standing(identity, &log, &machine, options, dir.has_log)?;
         let history = options.history_bytes;
         let now = environment.clock.uptime();
         let state = State::new(identity.member_id, machine, tables, history, now);
@@ -189,24 +184,46 @@ impl Opened {
     }
 }
 
-/// Returns the cluster as it will be once the whole log is applied. After a crash, the tables lack the newest changes.
-fn newest_cluster(log: &Log, machine: &Machine) -> Result<Cluster, Fault> {
+/// Describes the cluster as it will be once the whole log is applied. After a crash, the tables lack the newest changes.
+fn standing(
+    own: Identity,
+    log: &Log,
+    machine: &Machine,
+    options: &Options,
+    has_log: bool,
+) -> Result<Standing, Fault> {
     let applied = machine.applied().map(|applied| applied.index);
     let changes = log.cluster_changes_after(applied);
     let changes =
         changes.map_err(|error| Fault::Stopped(format!("cannot read the log: {error}")))?;
 
     let mut cluster = Cluster::clone(&machine.cluster);
+    let applied = machine
+        .membership()
+        .and_then(|record| record.membership.clone());
+    let mut newest = applied.unwrap_or_default();
     let unused = &mut Batch::default();
     for change in changes {
         if let Some(membership) = &change.membership {
-            cluster.set_membership(unused, &entry::membership_record(membership));
+            newest = entry::membership_record(membership);
+            cluster.set_membership(unused, &newest);
         }
         if change.incarnation != 0 {
             cluster.set_incarnation(unused, change.incarnation, change.membership.is_some());
         }
     }
-    Ok(cluster)
+
+    let voters = newest.configs.iter().flat_map(|config| &config.voters);
+    let is_sole_voter = voters.eq([&own.member_id]);
+    // The forced entry also raises the revision. It removes no member if there is no other.
+    let raises_alone = options.raise_revision && is_sole_voter && cluster.members().len() == 1;
+    Ok(Standing {
+        own,
+        cluster: Arc::new(cluster),
+        // As in etcd, the flag has no effect on a member without a log.
+        is_forcing: has_log && (options.force_new_cluster || raises_alone),
+        is_sole_voter,
+    })
 }
 
 /// Checks that the log matches the state machine, and sets the log's applied index. `was_replaced` is true if a
@@ -294,7 +311,7 @@ fn lost_log(options: &Options, disk: &dyn Disk, dir: &DataDir) -> Fault {
     }
     Fault::WrongFiles(format!(
         "{} has data, but there is no log in {place}: is its disk mounted? If the log is lost and other members have \
-         the data, move the data directory away, and start this member with --initial-cluster-state=existing",
+         the data, move the data directory aside, and start this member with --initial-cluster-state=existing",
         options.data_dir.display()
     ))
 }
@@ -303,7 +320,7 @@ fn lost_log(options: &Options, disk: &dyn Disk, dir: &DataDir) -> Fault {
 fn lost_data(options: &Options, dir: &DataDir) -> Fault {
     Fault::WrongFiles(format!(
         "there is a log in {}, but no data in {}: is its disk mounted? If the data is lost and other members have it, \
-         move the log directory away, and start this member with --initial-cluster-state=existing",
+         move the log directory aside, and start this member with --initial-cluster-state=existing",
         dir.wal.display(),
         options.data_dir.display()
     ))

@@ -127,7 +127,6 @@ mod tests {
         for (line, reason) in [
             ("--join=a", "--join needs --name"),
             ("--raise-revision", "needs --force-new-cluster"),
-            ("--name=b --recover", "need --join"),
             ("--name=b --join=a --recover --init", "exclude --init"),
             ("--name=b --join=a --recover-from=f --wal-dir=w", "excludes"),
             ("--name=b --join=a,", "empty address"),

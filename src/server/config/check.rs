@@ -89,9 +89,8 @@ fn bootstrap(typed: &FlagValues) -> Result<(), String> {
 
     let restores = !typed.recover_from.is_empty();
     let recovers = typed.recover || restores;
-    let may_recover = !typed.join.is_empty() && !typed.init;
-    if recovers && !may_recover {
-        return Err("--recover and --recover-from need --join with the addresses of all members, and exclude --init".into());
+    if recovers && typed.init {
+        return Err("--recover and --recover-from exclude --init".into());
     }
     let may_restore = !typed.recover && typed.wal_dir.is_empty();
     if restores && !may_restore {

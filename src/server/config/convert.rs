@@ -40,6 +40,8 @@ pub(crate) fn convert(typed: &FlagValues) -> Result<Config, Reason> {
         initial_cluster: InitialCluster::parse(&typed.initial_cluster),
         discovery: discovery(typed),
         existing: typed.initial_cluster_state == "existing",
+        force_new_cluster: typed.force_new_cluster,
+        raise_revision: typed.raise_revision,
         join: bootstrap::join_urls(typed)?,
         quota: Quota::from_flag(typed.quota_backend_bytes),
         retention,

@@ -74,6 +74,9 @@ pub struct Config {
     /// How to discover the initial members if `initial_cluster` does not list them.
     pub(crate) discovery: Option<Source>,
     pub(crate) existing: bool,
+    /// These two are false if the flag is set, but has acted at an earlier start: see `startup/force.rs`.
+    pub(crate) force_new_cluster: bool,
+    pub(crate) raise_revision: bool,
     /// The peer URLs of `--join`. A member that has any founds a cluster only with `--init`.
     pub(crate) join: Vec<Url>,
     pub(crate) quota: Quota,

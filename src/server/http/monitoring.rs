@@ -133,6 +133,8 @@ fn measure(member: &Member) {
             .set(is_required.into());
     }
 
+    metrics::FORCE_NEW_CLUSTER.set(config.flags.force_new_cluster.into());
+
     let incarnation = format!("{:x}", member.node.cluster().incarnation());
     metrics::INCARNATION.reset();
     metrics::INCARNATION

@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use crate::config::{Config, LogRefusal, config_file};
 use crate::flags::{Conflict, FlagValues, Note};
-use crate::startup::import;
+use crate::startup::{force, import};
 use crate::{config, flags, v2_proxy};
 
 /// A configuration error that prevents the server from starting.
@@ -61,13 +61,22 @@ pub(crate) fn configure(
     let typed = match config_file(&typed, &environment) {
         Some(path) => {
             let mut file = from_file(&path)?;
-            // These are commands for one start, so they do not belong in the file. etcd ignores the last one, and an
-            // old service may still have it.
+            // These are commands for one start, so they do not belong in the file.
             file.init |= typed.init;
             file.raise_revision |= typed.raise_revision;
             file.recover = typed.recover;
             file.recover_from = typed.recover_from;
-            file.force_new_cluster |= typed.force_new_cluster && voice != Voice::Etcd;
+            file.recover_strict |= typed.recover_strict;
+
+            // etcd ignores this flag beside a file, so an old service may still have it. `--raise-revision` is not etcd's.
+            if voice == Voice::Own || typed.raise_revision {
+                file.force_new_cluster |= typed.force_new_cluster;
+            } else if typed.force_new_cluster && !file.force_new_cluster {
+                warn!(
+                    "as in etcd, --force-new-cluster is ignored beside --config-file; to recover from a lost quorum, use \
+                     --recover instead"
+                );
+            }
             file
         }
         None => from_environment(typed, environment, is_at_terminal)?,
@@ -109,6 +118,7 @@ fn complete(mut config: Config) -> Result<Configured, Fault> {
     let is_proxy = v2_proxy::is_wanted(&config)?;
     if !is_proxy {
         config = import::with_own_dirs(config);
+        force::ignore_if_repeated(&mut config);
     }
     Ok(Configured { config, is_proxy })
 }

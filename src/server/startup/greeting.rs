@@ -39,7 +39,7 @@ pub(crate) fn greet(config: &Config) {
 }
 
 /// Returns the flags with which a command on this machine reaches the server, from any directory.
-fn connection_flags(config: &Config) -> String {
+pub(super) fn connection_flags(config: &Config) -> String {
     let Some(url) = config.listen_client.first() else {
         return String::new();
     };

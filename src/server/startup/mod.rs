@@ -4,13 +4,14 @@
 //! after the member is published to the cluster.
 
 pub(crate) mod configure;
+mod force;
 pub(crate) mod greeting;
 pub(crate) mod import;
 pub(crate) mod late_disk;
 pub(crate) mod listener;
 pub(crate) mod log_line;
 pub(crate) mod peer_port;
-mod recover;
+pub(crate) mod recover;
 pub(crate) mod repair;
 pub(crate) mod running;
 mod tls_move;
@@ -24,7 +25,7 @@ use kv_base::{Fault, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Bound, Url};
 use kv_overload::BUDGET;
-use kv_raft::admission::{self, Admission, Mode, PeerPort, Standing};
+use kv_raft::admission::{self, Admission, Mode, Standing};
 use kv_raft::{Fatal, Node};
 use kv_runtime::blocking::blocking;
 use kv_runtime::signals::{ShutdownCause, Signals};
@@ -60,7 +61,7 @@ const LOCK_WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// descriptors for connections.
 const RESERVED_FILES: u64 = 150;
 
-/// How often a member without others asks the addresses of `--join`, and its callers, for their cluster.
+/// How often a member without others asks the addresses in its flags, and its callers, for their cluster.
 const OTHER_CLUSTER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time that a stalled member gets to shut down cleanly before the process exits.
@@ -122,7 +123,7 @@ pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<Shut
         ending = wait_for_signal_or_removal(&mut signals, &member, &node) => Ok(ending),
         fault = running.serve(sockets.client, sockets.client_http) => Err(fault),
         fault = directories.restart_if_covered() => Err(fault),
-        fault = meet_other_cluster(&member, &node) => Err(fault),
+        fault = meet_other_cluster(&member) => Err(fault),
         fault = recover::restart_on_request(&member.config, &node) => Err(fault),
     };
 
@@ -235,6 +236,7 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted>
 
     wait_for_directory(config).await;
     let node = start_member(config, &tls, options, threads).await?;
+    force::save(config)?;
     listener.close().await;
     Ok(Started {
         node,
@@ -368,7 +370,7 @@ async fn identify(
         environment: &environment(tls),
         port: &network,
         wait_for_disk: config.wait_for_disk,
-        init_command: &format!("{} --init", Vec::from_iter(std::env::args()).join(" ")),
+        init_command: &format!("{} --init", own_command()),
     };
     options.initial.state = admission.identify().await?;
     Ok(options)
@@ -393,6 +395,12 @@ async fn initialize(config: &Config) -> Result<(), NotStarted> {
     Ok(())
 }
 
+/// Returns the command line of this process, for a suggestion that adds a flag to it.
+fn own_command() -> String {
+    let words = kv_text::secrets::redact_arguments(std::env::args());
+    Vec::from_iter(words.iter().map(|word| kv_text::quote_for_shell(word))).join(" ")
+}
+
 fn environment(tls: &Tls) -> kv_raft::Environment {
     kv_raft::Environment::real(Arc::new(PeerDialer::new(tls.dialer.clone())))
 }
@@ -404,37 +412,39 @@ fn founds_alone(config: &Config) -> bool {
 }
 
 /// Returns when this member is alone, and has found a cluster beside which it must not run.
-async fn meet_other_cluster(member: &Member, node: &Node) -> Fault {
-    let config = &member.config;
-    let network = Network::new(config, &member.tls);
+async fn meet_other_cluster(member: &Member) -> Fault {
     loop {
         tokio::time::sleep(OTHER_CLUSTER_INTERVAL).await;
-        if Standing::of_lone(node).is_none() {
-            continue;
-        }
-
-        let mut at_join = Vec::new();
-        if !config.join.is_empty() {
-            at_join = network.clusters().await;
-        }
-
-        // A restricted client could run a cluster with this ID. A cluster that was founded by accident has no users.
-        let mut at_callers = Vec::new();
-        if verifies_peers(config, &member.tls) || !member.data.is_auth_enabled() {
-            at_callers = network.clusters_at(member.callers.urls()).await;
-        }
-
-        // A member may have joined during the requests.
-        let Some(standing) = Standing::of_lone(node) else {
-            continue;
-        };
-        if let Err(fault) = standing.check_join(&at_join) {
+        if let Err(fault) = check_other_clusters(member).await {
             return fault;
         }
-        if let Err(fault) = standing.check_callers(&at_callers) {
-            return repair::of(config).report_divergence(&fault, node.clock().wall_ms());
-        }
     }
+}
+
+/// Fails if this member is alone, and the addresses in its flags or its callers have a cluster that stops it.
+async fn check_other_clusters(member: &Member) -> Result<(), Fault> {
+    let config = &member.config;
+    let node = &member.node;
+    let Some(standing) = Standing::of_lone(node) else {
+        return Ok(());
+    };
+
+    let network = Network::new(config, &member.tls);
+    let listed = network.listed_clusters(&standing).await;
+
+    // A restricted client could run a cluster with this ID. A cluster that was founded by accident has no users.
+    let mut at_callers = Vec::new();
+    if verifies_peers(config, &member.tls) || !member.data.is_auth_enabled() {
+        at_callers = network.clusters_at(member.callers.urls()).await;
+    }
+
+    // A member may have joined during the requests.
+    let Some(standing) = Standing::of_lone(node) else {
+        return Ok(());
+    };
+    standing.check_listed(network.flag(), &listed)?;
+    let checked = standing.check_callers(&at_callers);
+    checked.map_err(|fault| repair::of(config).report_divergence(&fault, node.clock().wall_ms()))
 }
 
 /// Returns true if the peer port accepts only members.

@@ -16,7 +16,7 @@ use tracing::warn;
 
 use crate::config::Config;
 use crate::member_list::{
-    Callers, Members, fetch_roster, find_at, find_by_name, others, resolve_all,
+    Callers, Members, fetch_roster, find_at, find_by_name, other_founders, others, resolve_all,
 };
 use crate::startup::listener::StartupListener;
 use crate::startup::tls_move::{self, Step};
@@ -74,11 +74,40 @@ impl<'a> Network<'a> {
         join_all(urls.into_iter().map(ask)).await
     }
 
+    /// The flag that lists the other members.
+    pub(super) fn flag(&self) -> &'static str {
+        match self.config.join[..] {
+            [] => "--initial-cluster",
+            _ => "--join",
+        }
+    }
+
+    /// Asks the addresses in the flags for clusters that may be meant to have this member.
+    pub(super) async fn listed_clusters(&self, standing: &Standing) -> Vec<Reply> {
+        if standing.has_others() {
+            return Vec::new();
+        }
+        if !self.config.join.is_empty() {
+            return self.clusters().await;
+        }
+        // As in etcd, other members with data ignore `--initial-cluster`.
+        if !standing.is_recovered() {
+            return Vec::new();
+        }
+
+        let own = &Vec::from_iter(self.config.advertise_peer.iter().map(Url::to_string));
+        let ask = async |(name, urls): (String, Vec<Url>)| {
+            let mut replies = self.clusters_at(urls).await;
+            replies.retain(|reply| standing.is_split_from(reply, &name, own));
+            replies
+        };
+        let replies = join_all(other_founders(self.config).into_iter().map(ask)).await;
+        replies.concat()
+    }
+
     /// Fails if a member with this data must not start.
     pub(super) async fn check(self, standing: Standing) -> Result<(), Fault> {
-        if !self.config.join.is_empty() {
-            standing.ask_join(&self).await?;
-        }
+        standing.check_listed(self.flag(), &self.listed_clusters(&standing).await)?;
 
         let config = self.config;
         let id = standing.own.member_id;

@@ -158,6 +158,11 @@ impl Running {
         if let Err(fault) = self.prepare().await {
             return fault;
         }
+        // Two members that start at the same moment cannot answer each other's first question. Both answer by now, so at
+        // least one of them finds the other before it has acknowledged a write.
+        if let Err(fault) = super::check_other_clusters(&self.member).await {
+            return fault;
+        }
         self.serve_clients(client, client_http);
         self.failed().await
     }

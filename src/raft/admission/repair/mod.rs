@@ -276,7 +276,7 @@ impl Repair {
         for dir in [&self.snap, &self.wal] {
             let saved = dir.join(&note.name);
             disk.create_dir(&saved)?;
-            info!(path = %saved.display(), "moving old files to another directory; you can delete them");
+            info!(path = %saved.display(), "moving old files to another directory; keep them until the cluster has all data that you need");
 
             for path in disk.list(dir)? {
                 let name = path.file_name().unwrap_or_default();

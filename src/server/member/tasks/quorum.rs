@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::member::Member;
+use crate::startup::recover;
 
 /// The interval between two checks for a leader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -121,12 +122,16 @@ impl Reachability {
     fn log(self, since: Duration) {
         let needed = self.voters / 2 + 1;
         let message = if self.reached.len() >= needed {
-            "no leader, although enough members are reachable: writes and linearizable reads wait for an election"
+            "no leader, although enough members are reachable: writes and linearizable reads wait for an election".into()
         } else if self.slowest.is_some() {
             "no quorum: the peers answer too slowly; relieve the network, or raise --election-timeout on all members to \
-             ten times the round trip"
+             ten times the round trip".into()
         } else {
-            "no quorum: writes and linearizable reads wait until more members are reachable"
+            format!(
+                "no quorum: writes and linearizable reads wait until more members are reachable. Start them: that loses \
+                 no write. Only if they are lost for good, run this once, as the user of this process:  {}",
+                recover::command()
+            )
         };
 
         warn!(
