@@ -231,9 +231,9 @@ impl Restore {
     /// Says which cluster the restore has made, and how to start it.
     fn next_steps(&self, file: &Path, data: &Path, cluster_id: u64) -> String {
         let [file, data] = [file, data].map(|path| quote_for_shell(&path.to_string_lossy()));
-        let mut directories = format!("--data-dir={data}");
+        let mut start = format!("kv server --data-dir={data}");
         if !self.wal_dir.is_empty() {
-            directories += &format!(" --wal-dir={}", quote_for_shell(&self.wal_dir));
+            start += &format!(" --wal-dir={}", quote_for_shell(&self.wal_dir));
         }
 
         let name = &self.name;
@@ -245,7 +245,7 @@ impl Restore {
         let mut text = if others.is_empty() {
             format!(
                 "Restored the new cluster {cluster_id:x}. Its only member is {name}, at {}.\n\
-                 To run it as one server, add its usual flags to this:  kv server {directories}\n\
+                 To run it as one server, add its usual flags to this:  {start}\n\
                  For three members, do not repeat this on each: they would be three clusters. Instead, on one member \
                  without data, add its usual flags to this:  kv server --recover-from={file}",
                 self.initial_advertise_peer_urls
@@ -254,7 +254,7 @@ impl Restore {
             format!(
                 "Restored {name}, a member of the new cluster {cluster_id:x} with {others}.\n\
                  Restore the same file for each of them, with the same --initial-cluster. Each must report this cluster ID.\n\
-                 Then start each member with its usual flags, here added to this:  kv server {directories}"
+                 Then start each member with its usual flags, here added to this:  {start}"
             )
         };
 

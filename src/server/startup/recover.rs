@@ -213,7 +213,7 @@ async fn restore(config: &Config, tls: &Tls) -> Result<Vec<Member>, Fault> {
     let restored = blocking(move || read_snapshot(Path::new(&file), target)).await;
     restored.map_err(|failure| {
         Fault::Misconfigured(reason!(
-            "cannot recover from {}: {}; it must be a complete file from `kv snapshot save`, and fit on the disk",
+            "cannot recover from {}: {}; it must be a complete snapshot, and fit on the disk",
             config.recover_from,
             failure.message.unwrap_or_default()
         ))
