@@ -12,7 +12,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::kvpb::RevisionAtRequest;
 use kv_client::history::Keys;
-use kv_client::{Auth, history, prefix_end};
+use kv_client::{Auth, Client, history, prefix_end};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -32,12 +32,12 @@ const MAX_PERMISSIONS: usize = 5000;
 /// Fails if the cluster rejects the credentials, or if no server answers.
 ///
 /// This needs no quorum. It also makes a client with a password replace its expired token.
-pub(crate) async fn check_login(call: &Call) -> Result<()> {
+pub(crate) async fn check_login(client: &Client) -> Result<()> {
     let request = RangeRequest {
         serializable: true,
         ..Keys::one(&[0]).count_at(0)
     };
-    let client = call.client.with_timeout(Some(SESSION_TIMEOUT));
+    let client = client.as_probe().with_timeout(Some(SESSION_TIMEOUT));
     match client.kv().range(request).await {
         Err(error) if !error.is(ApiError::PermissionDenied) => Err(error.into()),
         _ => Ok(()),
@@ -46,9 +46,9 @@ pub(crate) async fn check_login(call: &Call) -> Result<()> {
 
 /// Describes the console, the server and the user. Fields whose value cannot be determined are null.
 pub(crate) async fn session(call: &Call) -> Result<Value> {
-    check_login(call).await?;
+    check_login(&call.client).await?;
 
-    let client = call.client.with_timeout(Some(SESSION_TIMEOUT));
+    let client = call.client.as_probe().with_timeout(Some(SESSION_TIMEOUT));
     let auth = client.auth();
     let maintenance = client.maintenance();
     // The user name is only displayed and used to list permissions. The auth token decides what the user can do.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_api::etcdserverpb::Member;
 use kv_client::history::Keys;
 use kv_client::{Client, Config};
 use serde::Deserialize;
@@ -108,6 +109,8 @@ pub(crate) struct Call {
     /// The gRPC client for this API call. Both `client` and `config` carry the user's credentials.
     pub(crate) client: Client,
     pub(crate) config: Config,
+    /// The members of the console's last survey.
+    pub(crate) known_members: Vec<Member>,
     pub(crate) connection_flags: String,
     pub(crate) is_writable: bool,
     pub(crate) charts: Arc<Charts>,

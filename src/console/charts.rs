@@ -1,18 +1,16 @@
 //! Request rates and latencies of the last hour, from each member's `/metrics`.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use jiff::Timestamp;
-use kv_client::{Endpoint, Metrics};
+use kv_client::Metrics;
+use kv_doctor::Cluster;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 const KEPT_MS: i64 = 3_600_000;
 
 /// The series of each member, by its name.
@@ -40,9 +38,18 @@ struct Point {
 }
 
 impl Charts {
-    /// Adds one point to the charts of each given member. Call it every [`SAMPLE_INTERVAL`].
-    pub(crate) async fn sample(&self, members: Vec<(String, Endpoint)>) {
-        let mut scraped = BTreeMap::from_iter(join_all(members.into_iter().map(scrape)).await);
+    /// Adds one point to the charts of each member. Call it every [`SAMPLE_INTERVAL`].
+    pub(crate) fn sample(&self, cluster: &Cluster) {
+        let nodes = cluster
+            .nodes
+            .iter()
+            .filter(|node| node.metrics.has_prefix(""));
+        let mut scraped = BTreeMap::from_iter(nodes.filter_map(|node| {
+            Some((
+                cluster.name_of(node),
+                (node.measured_at?, node.metrics.clone()),
+            ))
+        }));
         let all = &mut *self.0.lock();
         let time = Timestamp::now().as_millisecond();
         for name in scraped.keys() {
@@ -50,7 +57,7 @@ impl Charts {
         }
 
         all.retain(|name, series| {
-            let now = scraped.remove(name).flatten();
+            let now = scraped.remove(name);
             if let Some((before, now)) = series.previous.as_ref().zip(now.as_ref()) {
                 series.points.push_back(Point::between(before, now, time));
             }
@@ -69,11 +76,6 @@ impl Charts {
             .map(|(name, series)| json!({ "name": name, "points": series.points }));
         json!({ "interval_ms": SAMPLE_INTERVAL.as_millis() as u64, "members": Vec::from_iter(members) })
     }
-}
-
-async fn scrape((name, endpoint): (String, Endpoint)) -> (String, Option<(Instant, Metrics)>) {
-    let metrics = endpoint.metrics(SCRAPE_TIMEOUT).await;
-    (name, metrics.map(|metrics| (Instant::now(), metrics)))
 }
 
 impl Point {

@@ -91,7 +91,7 @@ impl From<kv_client::Error> for Error {
             ),
             (Api(NoSpace), _) => (
                 Code::Failed,
-                "the database is full; the members view shows how to free space",
+                "the database or a disk is full; the members view shows how to free space",
             ),
             (Api(TooManyRequests), _) => (
                 Code::Busy,

@@ -3,7 +3,7 @@
 //! The API is built on the gRPC client, so it works with etcd, and the cluster checks all permissions.
 //!
 //! Each call is `POST /console/api/NAME` with a JSON object. The API is private to the page, and may change with it.
-//! The server keeps no state between calls, except for the charts and the progress of undos. A call that reads many keys
+//! The server keeps no state between calls, except for the members, the charts and the progress of undos. A call that reads many keys
 //! stops after [`WORK_TIME`], and returns a cursor.
 
 mod access;
@@ -23,12 +23,13 @@ use aws_lc_rs::constant_time::verify_slices_are_equal;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
-use kv_api::etcdserverpb::{MemberListRequest, MemberListResponse};
 use kv_client::{Client, Config};
+use kv_doctor::{Cluster, Depth, Survey, with_short_timeout};
 use kv_net::rpc::body::{Body, answer};
 use kv_net::{Remote, RequestBody};
 use kv_runtime::task;
 use parking_lot::Mutex;
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::task::LocalPoolHandle;
 
 use self::call::{Call, Params};
@@ -63,6 +64,8 @@ pub struct Console {
     connection_flags: String,
     /// The client that all calls share. The lock lets only one call replace it after a disconnection.
     client: Mutex<Client>,
+    /// The last survey. It has the members to turn to if the configured endpoints die.
+    cluster: Mutex<Cluster>,
     is_writable: bool,
     charts: Arc<Charts>,
     undo_progress: Arc<UndoProgress>,
@@ -110,6 +113,7 @@ impl Console {
             config,
             connection_flags,
             client: Mutex::new(client),
+            cluster: Mutex::default(),
             is_writable,
             charts: Arc::default(),
             undo_progress: Arc::default(),
@@ -117,48 +121,45 @@ impl Console {
         }
     }
 
-    /// Returns the shared client. If it is disconnected, connects again at once instead of after its backoff.
+    /// Returns the shared client. If it is disconnected, connects again at once instead of after its backoff, and also
+    /// to the other members.
     fn client(&self) -> Client {
         let mut client = self.client.lock();
         if client.problem().is_some()
             && let Ok(new) = client.with_new_connections()
         {
+            let spare = self.cluster.lock().spare_endpoints(&self.config);
+            new.set_endpoints(&[&self.config.endpoints[..], &spare].concat());
             *client = new;
         }
         client.clone()
     }
 
-    /// Samples the metrics of all members. Never returns.
-    pub async fn record_charts(&self) {
-        let mut list = MemberListResponse::default();
+    /// Asks all members, for the charts and to choose the endpoints of the shared client.
+    pub async fn survey(&self) {
+        let known = self.cluster.lock().members.clone();
+        let survey = Survey {
+            depth: Depth::Metrics,
+            known: &known,
+            ..Survey::default()
+        };
+        let ask = async |config: &Config| survey.run(&with_short_timeout(config)).await;
+        let (cluster, _) = members::ask_with_token(&self.client(), &self.config, ask).await;
+
+        self.charts.sample(&cluster);
+        self.client
+            .lock()
+            .set_endpoints(&cluster.usable_endpoints(&self.config));
+        *self.cluster.lock() = cluster;
+    }
+
+    /// Repeats [`Console::survey`]. Never returns.
+    pub async fn keep_surveying(&self) {
+        let mut ticks = tokio::time::interval_at(Instant::now() + SAMPLE_INTERVAL, SAMPLE_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let next = tokio::time::sleep(SAMPLE_INTERVAL);
-            let newer = self
-                .client()
-                .cluster()
-                .list(MemberListRequest::default())
-                .await;
-            let newer = newer
-                .ok()
-                .filter(|newer| !kv_client::lists_proxies(&newer.members));
-            list = newer.unwrap_or(list);
-
-            // A proxy's metrics need not be those of the member that has answered.
-            let has_proxy = !kv_doctor::find_proxies(&self.config).await.is_empty();
-
-            let answering = list.header.unwrap_or_default().member_id;
-            let members = list.members.iter().filter_map(|member| {
-                // For the member behind the only configured endpoint, use that endpoint instead of the member's client
-                // URL. The endpoint may be a tunnel, and the client URL unreachable.
-                let url = match &self.config.endpoints[..] {
-                    [given] if member.id == answering && !has_proxy => given,
-                    _ => member.client_urls.first()?,
-                };
-                Some((member.name.clone(), self.config.only(url).endpoint(url)))
-            });
-
-            self.charts.sample(members.collect()).await;
-            next.await;
+            ticks.tick().await;
+            self.survey().await;
         }
     }
 
@@ -215,9 +216,12 @@ impl Console {
             return Err(Error::new(Code::ReadOnly, message));
         }
 
+        let params = Params::parse(&read_body(body).await?)?;
+        let known_members = self.cluster.lock().members.clone();
         let call = Call {
-            params: Params::parse(&read_body(body).await?)?,
+            params,
             client: self.client(),
+            known_members,
             config: self.config.clone(),
             connection_flags: self.connection_flags.clone(),
             is_writable: self.is_writable,

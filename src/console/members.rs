@@ -7,7 +7,7 @@ use kv_api::etcdserverpb::{AlarmRequest, CompactionRequest, Member, MoveLeaderRe
 use kv_api::fence::Fence;
 use kv_api::kvpb::RevisionAtRequest;
 use kv_client::{Client, Config};
-use kv_doctor::{Cluster, MemberProbe};
+use kv_doctor::{Cluster, MemberProbe, Survey, with_short_timeout};
 use serde_json::{Value, json};
 
 use super::access::check_login;
@@ -18,21 +18,33 @@ use super::{Code, Error, Result, values};
 /// seconds.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Returns the configuration for connections to single members. It has the client's token, so they need no login.
-async fn config(call: &Call) -> Result<Config> {
-    match check_login(call).await {
-        Err(error) if error.code == Code::Login => Err(error),
-        _ => Ok(Config {
-            token: call.client.login_token().or(call.config.token.clone()),
-            ..call.config.clone()
-        }),
+/// Queries all members with `ask`, and also returns the client configuration that was used. Fails if the cluster
+/// rejects the credentials.
+async fn query(
+    call: &Call,
+    ask: impl AsyncFn(&Config, &[Member]) -> Cluster,
+) -> Result<(Cluster, Config)> {
+    if let Err(error) = check_login(&call.client).await
+        && error.code == Code::Login
+    {
+        return Err(error);
     }
+    let ask = async |config: &Config| ask(config, &call.known_members).await;
+    Ok(ask_with_token(&call.client, &call.config, ask).await)
 }
 
-/// Queries all members with `ask`, and also returns the client configuration that was used. If a member has forgotten
-/// the auth token, logs in again.
-async fn query(call: &Call, ask: impl AsyncFn(&Config) -> Cluster) -> Result<(Cluster, Config)> {
-    let first = config(call).await?;
+/// Passes the token of `client` to `ask`, so that its connections need no login. If a member has forgotten the token,
+/// logs in again.
+pub(crate) async fn ask_with_token(
+    client: &Client,
+    config: &Config,
+    ask: impl AsyncFn(&Config) -> Cluster,
+) -> (Cluster, Config) {
+    let with_token = || Config {
+        token: client.login_token().or(config.token.clone()),
+        ..config.clone()
+    };
+    let first = with_token();
     let cluster = ask(&first).await;
 
     // Do not log in again if the token is a JWT, recognised by its two dots. A member rejects a JWT if the members have
@@ -42,13 +54,13 @@ async fn query(call: &Call, ask: impl AsyncFn(&Config) -> Cluster) -> Result<(Cl
         .as_ref()
         .is_some_and(|token| token.matches('.').count() == 2);
     if !cluster.rejects_token() || is_jwt {
-        return Ok((cluster, first));
+        return (cluster, first);
     }
 
     // Without a quorum the login fails, and the member is reported with its error.
-    let _ = call.client.login().await;
-    let second = config(call).await?;
-    Ok((ask(&second).await, second))
+    let _ = client.login().await;
+    let second = with_token();
+    (ask(&second).await, second)
 }
 
 fn report(cluster: &Cluster, call: &Call) -> Value {
@@ -71,7 +83,7 @@ pub(crate) async fn list(call: &Call) -> Result<Value> {
     let members = cluster.members.iter();
     let mut members =
         Vec::from_iter(members.map(|member| describe(&cluster, Some(member), node_of(member))));
-    if members.is_empty() {
+    if members.is_empty() && !cluster.is_behind_proxy() {
         members.extend(
             cluster
                 .nodes
@@ -90,6 +102,7 @@ pub(crate) async fn list(call: &Call) -> Result<Value> {
     let mut report = report(&cluster, call);
     report["revision"] = cluster.revision().into();
     report["leader"] = cluster.leader().and_then(values::id).into();
+    report["split"] = cluster.is_split().into();
     report["behind_proxy"] = cluster.is_behind_proxy().into();
     report["alarms"] = alarms.collect();
     report["members"] = members.into();
@@ -104,7 +117,7 @@ fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&MemberProb
         .map(|member| member.id)
         .or(node.and_then(MemberProbe::id));
     let role = match status {
-        None if node.is_some_and(|node| node.is_hidden) => "unknown",
+        None if node.is_some_and(MemberProbe::is_unseen) => "unknown",
         None => "unreachable",
         Some(status) if status.leader == 0 => "no leader",
         Some(status) if Some(status.leader) == id => "leader",
@@ -112,11 +125,6 @@ fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&MemberProb
         Some(_) => "follower",
     };
 
-    let newest = cluster
-        .alive()
-        .map(|(_, status)| status.raft_index)
-        .max()
-        .unwrap_or(0);
     let metric = |name| node?.metrics.get(name);
     let fsync = node.and_then(|node| {
         node.metrics
@@ -136,7 +144,7 @@ fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&MemberProb
         "version": status.map(|status| &status.version),
         "kv_version": node.and_then(|node| node.metrics.kv_version()),
         "term": status.map(|status| status.raft_term),
-        "lag": status.map(|status| newest.saturating_sub(status.raft_applied_index)),
+        "lag": status.and(node).map(|node| cluster.entries_behind(node)),
         "db_size": status.map(|status| status.db_size),
         "db_size_in_use": status.map(|status| status.db_size_in_use),
         "quota": status.map(|status| status.db_size_quota).filter(|quota| *quota > 0),
@@ -161,7 +169,14 @@ pub(crate) async fn doctor(call: &Call) -> Result<Value> {
 pub(crate) async fn move_leader(call: &Call) -> Result<Value> {
     let target_id = call.params.id()?;
     // Only the leader accepts a request to transfer leadership.
-    let (cluster, config) = query(call, Cluster::fetch_status).await?;
+    let (cluster, config) = query(call, async |config, known| {
+        let survey = Survey {
+            known,
+            ..Survey::default()
+        };
+        survey.run(&with_short_timeout(config)).await
+    })
+    .await?;
     let Some((leader, _)) = cluster
         .alive()
         .find(|(node, _)| node.id() == cluster.leader())

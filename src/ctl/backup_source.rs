@@ -3,13 +3,12 @@
 //! A follower is preferred, because sending a snapshot would slow down the leader, and with it all writes.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
-use kv_client::{Client, Config};
+use kv_api::etcdserverpb::StatusResponse;
+use kv_client::Config;
 use kv_cmdline::{Exit, Failure, progress};
+use kv_doctor::{Depth, MemberProbe, Survey};
 use kv_online::Context;
 
 /// An endpoint that responds.
@@ -21,85 +20,68 @@ struct Candidate {
     is_current: bool,
 }
 
-/// Probes all configured endpoints, and returns the one to take the snapshot from. It prefers a voting member that is
-/// not corrupt and has all acknowledged writes. Fails if no voting member responds, or if the cluster IDs differ.
+/// Returns the configured endpoint to take the snapshot from. It prefers a voting member that is not corrupt and has
+/// all acknowledged writes. Fails if the endpoints belong to different clusters.
+///
+/// A doubt about the data only causes a warning: after the loss of a quorum, the snapshot may be the only copy.
 pub(crate) async fn choose(context: &mut Context) -> Result<String, Failure> {
-    let config = context.endpoints_config().await?;
-    let probes = config
-        .endpoints
-        .iter()
-        .map(|endpoint| probe(endpoint, &config));
-    let mut candidates = Vec::new();
-    let mut errors = String::new();
-    let mut cause = None;
-    for (endpoint, probed) in config.endpoints.iter().zip(join_all(probes).await) {
-        match probed {
-            Ok(candidate) => candidates.push(candidate),
-            Err(error) => {
-                cause = cause.or(error.cause());
-                errors.push_str(&format!("\n  {endpoint}: {error}"));
-            }
-        }
-    }
-
-    let headers = candidates
-        .iter()
-        .filter_map(|candidate| candidate.status.header);
-    if BTreeSet::from_iter(headers.map(|header| header.cluster_id)).len() > 1 {
+    let config = Config {
+        refused_limit: Some(Duration::ZERO),
+        ..context.endpoints_config().await?
+    };
+    let survey = Survey {
+        depth: Depth::Read,
+        ..Survey::default()
+    };
+    let cluster = survey.run(&config).await;
+    if cluster.names_several_clusters() {
         return Err(Failure::new(
             Exit::Interrupted,
             "the endpoints belong to different clusters; pass those of one cluster in --endpoints",
         ));
     }
 
-    let Some(best) = best(candidates) else {
-        let text = format!("no endpoint is a voting member that responds{errors}");
-        let failure = Failure::caused(cause, text);
-        return Err(Failure::new(Exit::Interrupted, failure));
+    let nodes = cluster.nodes.iter().chain(&cluster.proxies);
+    let named = Vec::from_iter(nodes.filter(|node| node.is_named));
+    let candidates = named.iter().filter_map(|node| {
+        Some(Candidate {
+            endpoint: node.endpoint.clone(),
+            status: node.status.clone()?,
+            is_current: matches!(node.read, Some(Ok(_))),
+        })
+    });
+    let best = match (best(candidates.collect()), &named[..]) {
+        (Some(best), _) => best,
+        // The snapshot request waits for the server, or fails with the reason.
+        (None, [only]) => return Ok(only.endpoint.clone()),
+        (None, _) => return Err(no_candidate(&named)),
     };
-    if !best.is_current {
-        warn_of_old_data(&best.endpoint);
-    } else if progress::is_shown(context.voice) {
-        kv_cmdline::remark(format_args!("Saving the data of {}", best.endpoint));
+
+    let endpoint = best.endpoint;
+    if cluster.is_split() {
+        kv_cmdline::remark(format_args!(
+            "Warning: some members that {endpoint} lists form another cluster, whose writes its snapshot lacks."
+        ));
+    } else if !best.is_current {
+        kv_cmdline::remark(format_args!(
+            "Warning: {endpoint} has not answered a linearizable read, so its snapshot may lack the latest writes."
+        ));
+    } else if named.len() > 1 && progress::is_shown(context.voice) {
+        kv_cmdline::remark(format_args!("Saving the data of {endpoint}"));
     }
-    Ok(best.endpoint)
+    Ok(endpoint)
 }
 
-/// Waits until the only endpoint has applied all acknowledged writes, and warns if it cannot confirm that.
-///
-/// The snapshot is saved in any case: after the loss of a quorum, it may be the only copy.
-pub(crate) async fn check(endpoint: &str, config: &Config) {
-    // Do not warn about an endpoint that does not respond or is a learner: the snapshot request will fail with that
-    // reason.
-    if let Ok(candidate) = probe(endpoint, config).await
-        && !candidate.is_current
-        && !candidate.status.is_learner
-    {
-        warn_of_old_data(endpoint);
+fn no_candidate(nodes: &[&MemberProbe]) -> Failure {
+    let mut text = "no endpoint is a voting member that responds".to_string();
+    let mut cause = None;
+    for node in nodes {
+        if let Some(error) = &node.error {
+            cause = cause.or(error.cause());
+            text += &format!("\n  {}: {error}", node.endpoint);
+        }
     }
-}
-
-fn warn_of_old_data(endpoint: &str) {
-    kv_cmdline::remark(format_args!(
-        "Warning: {endpoint} reaches no quorum, so its snapshot may lack the latest writes."
-    ));
-}
-
-async fn probe(endpoint: &str, config: &Config) -> kv_client::Result<Candidate> {
-    let config = Config {
-        refused_limit: Some(Duration::ZERO),
-        ..config.only(endpoint)
-    };
-    let client = Client::connect(config).await?;
-
-    let status = client.maintenance().status(StatusRequest {}).await?;
-    // Skip the linearizable read if there is no leader: it would only wait for its timeout.
-    let is_current = status.leader != 0 && kv_doctor::probe(&client, false).await.is_ok();
-    Ok(Candidate {
-        endpoint: endpoint.to_string(),
-        status,
-        is_current,
-    })
+    Failure::new(Exit::Interrupted, Failure::caused(cause, text))
 }
 
 /// Returns the best member to read a snapshot from. Correct and complete data matters most, then being a follower.

@@ -1,52 +1,31 @@
 //! The state of a cluster at one moment, as a client sees it.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use futures_util::StreamExt;
 use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
 use jiff::Timestamp;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{
     AlarmMember, AlarmRequest, AuthStatusRequest, HashKvRequest, HashKvResponse, Member,
-    MemberListRequest, RangeRequest, StatusRequest, StatusResponse,
+    RangeRequest, StatusResponse,
 };
 use kv_base::disk_space;
 use kv_client::history::Keys;
-use kv_client::{Cause, Client, Config, Endpoint, Metrics, lists_proxies};
+use kv_client::{Cause, Client, Config, Metrics};
 use kv_cmdline::Failure;
 use kv_cmdline::complete::keys::keys;
 use kv_net::tls::Summary;
 use kv_net::{Address, Dialer, Target, Url, tls};
 
-/// Timeout for each request that queries the state of a member.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::survey::{
+    Depth, REQUEST_TIMEOUT, SAMPLE_INTERVAL, Survey, timed_read, with_short_timeout,
+};
 
 /// Timeout for a hash request, for which the member reads all of its data.
 const HASH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time between two samples of the metrics. Comparing them separates current problems from past problems.
-pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The operating system's error if nothing listens at an endpoint.
-const REFUSED: &str = "connection refused";
-
 /// Part of each error with which a member reports damage.
 const DAMAGED: &str = "damaged data";
-
-/// The start of the reason in `/health` of a member that cannot commit, forward or receive entries.
-const BLOCKED: &str = "BLOCKED:";
-
-/// What each member is asked for. Each variant includes those before it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Depth {
-    Status,
-    /// Two samples of the metrics.
-    Metrics,
-    /// A linearizable read, and `/health`.
-    Health,
-}
 
 /// Why a member has not hashed its data, and its message.
 #[derive(Debug)]
@@ -73,25 +52,33 @@ impl From<&str> for HashError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Silence {
     Refused,
+    /// The server has rejected the connection, or this client has rejected the server.
+    Handshake,
+    /// A login or a status request fails, although `/health` passes.
+    Healthy,
     NotServing,
     NoData,
     OtherCluster,
+    /// The server is etcd and the others are kv, or the reverse.
+    OtherProgram,
 }
 
 impl Silence {
-    fn text(self) -> &'static str {
+    pub(crate) fn text(self) -> &'static str {
         match self {
-            Silence::Refused => REFUSED,
+            Silence::Refused => "connection refused",
+            Silence::Handshake | Silence::Healthy => "it cannot be seen from here",
             Silence::NotServing => "it accepts connections, but does not serve clients",
             Silence::NoData => "it runs, but has no usable data",
             Silence::OtherCluster => "it runs, but its data belongs to another cluster",
+            Silence::OtherProgram => "it runs another program than the others",
         }
     }
 }
 
 #[derive(Debug, Default)]
 pub struct Cluster {
-    /// The member list from the first server that answered.
+    /// The member list of the server with the newest data.
     pub members: Vec<Member>,
     pub nodes: Vec<MemberProbe>,
     /// The endpoints that are proxies. Their status and metrics belong to arbitrary members.
@@ -117,28 +104,39 @@ pub struct Cluster {
 #[derive(Debug, Default)]
 pub struct MemberProbe {
     pub endpoint: String,
+    /// True if the endpoint is in `--endpoints`.
+    pub is_named: bool,
+    pub is_proxy: bool,
     /// True if a member has this endpoint among its client URLs. The endpoint need not be in `--endpoints`.
     pub advertised: bool,
     /// True if the server may be healthy, but cannot be queried with the user's credentials: see [`Config::distrust`].
     pub is_hidden: bool,
-    /// True if the server did not get the user's password or token. It may still accept a client certificate.
-    pub is_distrusted: bool,
+    /// Why the server did not get the user's password or token. It may still accept a client certificate.
+    pub distrust: Option<&'static str>,
     pub status: Option<StatusResponse>,
-    /// The error of the status request, if it failed.
+    /// The server's own member list. Empty if it has sent none.
+    pub members: Vec<Member>,
+    pub list_error: Option<kv_client::Error>,
+    /// The error of the login or of the status request, if one failed.
+    pub error: Option<kv_client::Error>,
+    /// Why there is no status, or why no read could be tried.
     pub problem: String,
     /// Why the status request failed, if that is known.
     pub silence: Option<Silence>,
     /// Why the connection failed, if TLS is the cause.
     pub cause: Option<Cause>,
-    /// The error of the status request, if it is one of etcd's API errors.
-    pub refusal: Option<ApiError>,
-    /// The reason in `/health`, if the status request failed and the server is unhealthy. That page needs no login.
+    /// The reason in `/health`, if the server is unhealthy. That page needs no login.
     pub unhealthy: Option<String>,
     /// Why the server cannot commit, forward or receive entries, according to its `/health`.
     pub blocked: Option<String>,
     /// The latency of a linearizable read at this server, or its error. `None` if it could not be tried.
     pub read: Option<Result<Duration, String>>,
+    /// The alarms, if the server was asked for them and has answered.
+    pub alarms: Option<Vec<AlarmMember>>,
     pub metrics: Metrics,
+    pub measured_at: Option<Instant>,
+    /// The number that tells a cluster of kv from others with its ID.
+    pub incarnation: Option<String>,
     /// The server's previous sample of metrics, taken `SAMPLE_INTERVAL` before the current one.
     pub before: Metrics,
     /// How far the server's clock is ahead of ours, in seconds.
@@ -153,11 +151,16 @@ impl MemberProbe {
         Some(status.header.unwrap_or_default().member_id)
     }
 
+    /// Returns the error of the login or of the status request, if it is one of etcd's API errors.
+    pub(crate) fn refusal(&self) -> Option<ApiError> {
+        ApiError::from_reason(self.error.as_ref()?.message())
+    }
+
     /// Returns true if the server rejected the user's credentials or permissions.
     pub(crate) fn refuses(&self) -> bool {
         use ApiError::*;
         matches!(
-            self.refusal,
+            self.refusal(),
             Some(UserEmpty | AuthFailed | PermissionDenied)
         )
     }
@@ -176,51 +179,67 @@ impl MemberProbe {
             .or_else(|| Some(metric()? as i64))
     }
 
+    pub(crate) fn has_tls_error(&self) -> bool {
+        matches!(self.cause, Some(Cause::Tls(_)))
+    }
+
+    /// Returns true if a server runs, but a handshake or a login has failed. That says nothing about its health.
+    pub fn is_unseen(&self) -> bool {
+        let is_rejected = matches!(self.silence, Some(Silence::Handshake | Silence::Healthy))
+            || self.has_tls_error()
+            || self.refuses()
+            || self.refusal() == Some(ApiError::InvalidAuthToken);
+        self.is_silent() && (is_rejected || self.is_hidden)
+    }
+
     /// Returns true if the server has neither answered nor rejected the connection or the user.
-    fn is_unexplained(&self) -> bool {
-        let is_rejected = self.silence.is_some() || matches!(self.cause, Some(Cause::Tls(_)));
-        self.is_silent()
-            && !is_rejected
-            && !self.refuses()
-            && self.refusal != Some(ApiError::InvalidAuthToken)
+    pub(crate) fn is_unexplained(&self) -> bool {
+        self.is_silent() && self.silence.is_none() && !self.is_unseen()
     }
 
-    /// Tells the port for members from a port with TLS. Both close a connection of gRPC without TLS.
-    async fn try_http(&mut self, config: &Config) -> Option<()> {
-        let timeout = with_short_timeout(config).request_timeout? / 2;
-        let endpoint = config.only(&self.endpoint).endpoint(&self.endpoint);
-        let page = endpoint.http_get("/version", timeout).await.ok()?;
-        if page.status.is_success() {
-            self.cause = Some(Cause::Tls(tls::Cause::OnlyHttp));
-        }
-        Some(())
+    /// Returns true if the server's status says that writes fail for lack of disk space.
+    pub fn lacks_disk_space(&self) -> bool {
+        self.status.as_ref().is_some_and(lacks_disk_space)
     }
 
-    /// Reads `/health`. A login needs a quorum, so it fails without one.
-    async fn read_health(&mut self, config: &Config) -> Option<()> {
-        let timeout = with_short_timeout(config).request_timeout? / 2;
-        let endpoint = config.only(&self.endpoint).endpoint(&self.endpoint);
-        let page = endpoint.http_get("/health", timeout).await.ok()?;
-        let page: serde_json::Value = serde_json::from_slice(&page.body).ok()?;
-
-        let reason = page["reason"]
-            .as_str()
-            .filter(|reason| !reason.is_empty())?;
-        let reason = reason.replace(char::is_control, "?");
-
-        self.blocked = reason
-            .strip_prefix(BLOCKED)
-            .map(|text| text.trim().to_string());
-        if self.status.is_none() {
-            self.problem = format!("its /health reports {reason}");
-            self.unhealthy = Some(reason);
+    /// Returns true if both servers have answered, and belong to different clusters.
+    ///
+    /// A cluster keeps its ID after `--force-new-cluster`, or if it is founded again. Only its incarnation differs then.
+    /// etcd has no incarnations. There, a member follows a leader that the other cluster does not list.
+    fn is_foreign_to(&self, other: &MemberProbe) -> bool {
+        let (Some(ours), Some(theirs)) = (&self.status, &other.status) else {
+            return false;
+        };
+        let ids = [ours, theirs].map(|status| status.header.unwrap_or_default().cluster_id);
+        if ids[0] != ids[1] {
+            return true;
         }
-        Some(())
+        if let (Some(ours), Some(theirs)) = (&self.incarnation, &other.incarnation) {
+            return ours != theirs;
+        }
+
+        let excludes = |list: &[Member], status: &StatusResponse| {
+            let ids = [status.leader, status.header.unwrap_or_default().member_id];
+            !list.is_empty() && !list.iter().any(|member| ids.contains(&member.id))
+        };
+        let has_two_leaders =
+            ours.leader != theirs.leader && ours.leader != 0 && theirs.leader != 0;
+        has_two_leaders && (excludes(&self.members, theirs) || excludes(&other.members, ours))
+    }
+
+    /// Returns true if both endpoints lead to one member.
+    pub fn is_same_member(&self, other: &MemberProbe) -> bool {
+        self.id().is_some() && self.id() == other.id() && !self.is_foreign_to(other)
     }
 
     /// Returns true if the metrics show that the server is kv.
     pub fn is_kv(&self) -> bool {
         self.metrics.has_prefix("kv_")
+    }
+
+    /// Returns true if the metrics show that the server is etcd.
+    pub fn is_etcd(&self) -> bool {
+        self.metrics.has_prefix("etcd_") && !self.is_kv()
     }
 
     /// Returns the name of the certificate that expires first, and its remaining days.
@@ -247,116 +266,12 @@ impl MemberProbe {
     pub fn rate(&self, name: &str) -> Option<f64> {
         Some((self.metrics.get(name)? - self.before.get(name)?) / SAMPLE_INTERVAL.as_secs_f64())
     }
-
-    async fn ask(mut self, config: &Config, depth: Depth) -> MemberProbe {
-        let client = match client_of(&self.endpoint, config).await {
-            Ok(client) => client,
-            Err(error) => return self.failed(error),
-        };
-
-        match client.maintenance().status(StatusRequest {}).await {
-            Ok(status) => self.status = Some(status),
-            // The last connection error is more useful than the timeout.
-            Err(kv_client::Error::DeadlineExceeded) => match client.problem() {
-                Some(problem) => {
-                    self.problem = problem.cause;
-                    self.cause = problem.known;
-                }
-                None => self.problem = "no answer in time".into(),
-            },
-            Err(error) => return self.failed(error),
-        }
-
-        // A learner rejects linearizable reads.
-        let is_voter = self
-            .status
-            .as_ref()
-            .is_some_and(|status| !status.is_learner);
-        if depth == Depth::Health && is_voter {
-            self.read = match timed_read(&client).await {
-                // An old etcd sends its status without a login. A missing login says nothing about its health.
-                Err(error)
-                    if error.is(ApiError::UserEmpty) || error.is(ApiError::InvalidAuthToken) =>
-                {
-                    None
-                }
-                result => Some(result.map_err(|error| error.to_string())),
-            };
-        }
-        self
-    }
-
-    fn failed(mut self, error: kv_client::Error) -> MemberProbe {
-        match error {
-            // The message is left out, because the report shows the endpoint separately.
-            kv_client::Error::Refused { rejection, .. } => match rejection {
-                Some(problem) => {
-                    self.problem = problem.cause;
-                    self.cause = problem.known;
-                }
-                None => {
-                    self.problem = REFUSED.into();
-                    self.silence = Some(Silence::Refused);
-                }
-            },
-            error => {
-                self.problem = error.to_string();
-                self.refusal = ApiError::from_reason(error.message());
-                // A proxy reports its TLS errors in the text of a status.
-                self.cause = error.cause();
-            }
-        }
-        self
-    }
-
-    async fn measure(&mut self, endpoint: Endpoint) {
-        if let Ok(page) = endpoint.http_get("/metrics", REQUEST_TIMEOUT).await {
-            self.before = Metrics::parse(&page.text());
-            let date = page.headers.get("date").and_then(|date| date.to_str().ok());
-            self.clock = date.and_then(ahead);
-        }
-
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
-        self.metrics = endpoint.metrics(REQUEST_TIMEOUT).await.unwrap_or_default();
-        if !self.is_kv() {
-            self.certificate = endpoint.certificate(REQUEST_TIMEOUT).await;
-        }
-
-        // Before 3.6, etcd reports its quota only as a metric.
-        if let Some(status) = self
-            .status
-            .as_mut()
-            .filter(|status| status.db_size_quota == 0)
-        {
-            let quota = self.metrics.get("etcd_server_quota_backend_bytes");
-            status.db_size_quota = quota.unwrap_or_default() as i64;
-        }
-    }
-}
-
-/// Returns how many seconds the HTTP `Date` header is ahead of the local clock.
-fn ahead(date: &str) -> Option<i64> {
-    let theirs = jiff::fmt::rfc2822::DateTimeParser::new()
-        .parse_timestamp(date)
-        .ok()?;
-    Some(theirs.as_second() - Timestamp::now().as_second())
-}
-
-/// Returns `config` with a short timeout, and without retries of refused connections.
-fn with_short_timeout(config: &Config) -> Config {
-    let limit = config
-        .request_timeout
-        .unwrap_or(REQUEST_TIMEOUT)
-        .min(REQUEST_TIMEOUT);
-    Config {
-        request_timeout: Some(limit),
-        refused_limit: Some(Duration::ZERO),
-        ..config.clone()
-    }
 }
 
 async fn connect(config: &Config) -> kv_client::Result<Client> {
-    Client::connect(with_short_timeout(config)).await
+    Ok(Client::connect(with_short_timeout(config))
+        .await?
+        .as_probe())
 }
 
 async fn client_of(endpoint: &str, config: &Config) -> kv_client::Result<Client> {
@@ -388,80 +303,89 @@ pub(crate) fn has_full_disk(status: &StatusResponse) -> bool {
         .any(|error| error == disk_space::WARNING)
 }
 
+/// Returns true if writes to the member fail for a full disk, which may be that of another member.
+pub fn lacks_disk_space(status: &StatusResponse) -> bool {
+    status
+        .errors
+        .iter()
+        .any(|error| error == disk_space::WRITES_FAIL)
+}
+
 impl Cluster {
     /// Fetches the status of every member. Finds the members through the endpoints in `config`.
     pub async fn fetch_status(config: &Config) -> Cluster {
-        Cluster::ask(config, Depth::Status).await
+        Survey::default().run(&with_short_timeout(config)).await
     }
 
-    /// Queries all members concurrently.
-    async fn ask(config: &Config, depth: Depth) -> Cluster {
-        let ask = async |endpoint: String, advertised: bool| {
-            let node = MemberProbe {
-                endpoint,
-                advertised,
-                ..MemberProbe::default()
-            };
-            let mut node = node.ask(config, depth).await;
-            let may_be_blocked = depth == Depth::Health && node.status.is_some();
-            if may_be_blocked || node.is_unexplained() {
-                node.read_health(config).await;
+    /// Returns the servers that have sent their status, grouped by their clusters.
+    pub(crate) fn clusters(&self) -> Vec<Vec<&MemberProbe>> {
+        let mut clusters: Vec<Vec<&MemberProbe>> = Vec::new();
+        let nodes = self.nodes.iter().chain(&self.proxies);
+        for node in nodes.filter(|node| node.status.is_some()) {
+            let fits =
+                |cluster: &[&MemberProbe]| !cluster.iter().any(|other| node.is_foreign_to(other));
+            match clusters.iter_mut().find(|cluster| fits(cluster)) {
+                Some(cluster) => cluster.push(node),
+                None => clusters.push(vec![node]),
             }
-
-            if node.cause == Some(Cause::Tls(tls::Cause::Closed)) {
-                node.try_http(config).await;
-            }
-
-            node.is_distrusted = config.distrust(&node.endpoint).is_some();
-            node.is_hidden = node.refuses() && node.is_distrusted;
-
-            if depth >= Depth::Metrics && !node.is_silent() {
-                let endpoint = config.only(&node.endpoint).endpoint(&node.endpoint);
-                node.measure(endpoint).await;
-            }
-            node
-        };
-
-        let given = config.endpoints.iter();
-        let given = given.map(|endpoint| ask(endpoint.clone(), false));
-        let others = async {
-            let (members, listing_proxies) = members(config).await;
-            let given: BTreeSet<String> = config
-                .endpoints
-                .iter()
-                .map(|endpoint| without_scheme(endpoint))
-                .collect();
-            let urls = members.iter().flat_map(|member| &member.client_urls);
-            let urls: BTreeSet<&String> = urls
-                .filter(|url| !given.contains(&without_scheme(url)))
-                .collect();
-            let others = urls.into_iter().map(|url| ask(url.clone(), true));
-            let others = join_all(others).await;
-            (members, listing_proxies, others)
-        };
-
-        let (mut nodes, (members, listing_proxies, others), serving_proxies) =
-            tokio::join!(join_all(given), others, find_proxies(config));
-        let is_proxy = |node: &mut MemberProbe| {
-            listing_proxies.contains(&node.endpoint) || serving_proxies.contains(&node.endpoint)
-        };
-        let proxies = nodes.extract_if(.., is_proxy).collect();
-        nodes.extend(others);
-
-        let mut cluster = Cluster {
-            members,
-            nodes,
-            proxies,
-            ..Cluster::default()
-        };
-        cluster.mark_advertised();
-
-        // Members that only the proxy can reach are not down.
-        if cluster.is_behind_proxy() {
-            cluster.members.clear();
-            cluster.nodes.clear();
         }
-        cluster
+        clusters
+    }
+
+    /// Returns true if the servers belong to several clusters.
+    pub fn is_split(&self) -> bool {
+        self.clusters().len() > 1
+    }
+
+    /// Returns true if the endpoints in `--endpoints` belong to several clusters.
+    pub fn names_several_clusters(&self) -> bool {
+        let clusters = self.clusters().into_iter();
+        clusters
+            .filter(|nodes| nodes.iter().any(|node| node.is_named))
+            .count()
+            > 1
+    }
+
+    /// Returns a line for each cluster, with its servers and their revisions.
+    pub fn describe_clusters(&self) -> String {
+        let lines = self.clusters().into_iter().zip(1..).map(|(nodes, number)| {
+            let header = nodes[0].status.as_ref().and_then(|status| status.header);
+            let id = header.unwrap_or_default().cluster_id;
+            let servers = nodes.iter().map(|node| {
+                format!(
+                    "{} at revision {}",
+                    node.endpoint,
+                    node.revision().unwrap_or_default()
+                )
+            });
+            format!(
+                "cluster {number}, ID {id:x}: {}",
+                crate::rules::list(&Vec::from_iter(servers))
+            )
+        });
+        Vec::from_iter(lines).join("\n")
+    }
+
+    /// Returns the other members to which a client of `config` can turn. Returns none if there are two clusters,
+    /// because its writes could then go to the wrong one.
+    pub fn spare_endpoints(&self, config: &Config) -> Vec<String> {
+        let is_split = self.is_split();
+        let voters = self
+            .alive()
+            .filter(|(_, status)| !status.is_learner && !is_split);
+        let spare = voters.filter(|(node, _)| !node.is_named && node.distrust.is_none());
+        let endpoints = spare.flat_map(|(node, _)| config.only(&node.endpoint).endpoints);
+        endpoints.collect()
+    }
+
+    /// Returns the endpoints that a client of `config` should use: its own, unless only other members answer.
+    pub fn usable_endpoints(&self, config: &Config) -> Vec<String> {
+        let mut nodes = self.nodes.iter().chain(&self.proxies);
+        let spare = self.spare_endpoints(config);
+        if spare.is_empty() || nodes.any(|node| node.is_named && node.status.is_some()) {
+            return config.endpoints.clone();
+        }
+        spare
     }
 
     /// Returns true if a proxy has answered, but no member. Nothing is then known about the members.
@@ -484,43 +408,74 @@ impl Cluster {
             .collect()
     }
 
-    /// Fetches status, metrics and alarms. This is cheap, so it can run every second.
-    pub async fn sample(config: &Config) -> Cluster {
-        let mut cluster = Cluster::ask_with_alarms(config, Depth::Metrics).await;
+    /// Fetches status, metrics and alarms. This is cheap, so it can run every second. `known` has the members of the
+    /// previous sample.
+    pub async fn sample(config: &Config, known: &[Member]) -> Cluster {
+        let survey = Survey {
+            depth: Depth::Metrics,
+            has_rates: true,
+            known,
+            ..Survey::default()
+        };
+        let mut cluster = survey.run(&with_short_timeout(config)).await;
+        let Some(client) = cluster.connect_to_cluster(config).await else {
+            return cluster;
+        };
 
         // A gateway or a tunnel leads to only one member. A read then shows that the others are up.
         let sees_minority = 2 * cluster.alive().count() <= cluster.members.len();
-        if sees_minority && cluster.leader().is_some() {
-            cluster.read = read(config).await.ok().map(Ok);
+        let read = async {
+            if !sees_minority {
+                return None;
+            }
+            timed_read(&client).await.ok().map(Ok)
+        };
+
+        let maintenance = client.maintenance();
+        let alarms;
+        (cluster.read, alarms) = tokio::join!(read, maintenance.alarm(AlarmRequest::default()));
+        cluster.alarms = alarms.unwrap_or_default().alarms;
+        cluster
+    }
+
+    /// Fetches status, metrics, alarms, auth status and the dominant key prefix, and tries a read at each member.
+    pub async fn inspect(config: &Config, known: &[Member]) -> Cluster {
+        let survey = Survey {
+            depth: Depth::Health,
+            has_rates: true,
+            known,
+            ..Survey::default()
+        };
+        let mut cluster = survey.run(&with_short_timeout(config)).await;
+
+        let nodes = || cluster.nodes.iter().chain(&cluster.proxies);
+        let reads = nodes().filter_map(|node| node.read.clone());
+        let untried = cluster.alive().map(|(node, _)| Err(node.problem.clone()));
+        cluster.read = reads.chain(untried).min_by_key(Result::is_err);
+        cluster.alarms = nodes()
+            .find_map(|node| node.alarms.clone())
+            .unwrap_or_default();
+
+        if let Some(client) = cluster.connect_to_cluster(config).await {
+            let auth = client.auth();
+            let (auth, heaviest) =
+                tokio::join!(auth.status(AuthStatusRequest {}), heaviest(&client));
+            cluster.auth_enabled = auth.ok().map(|auth| auth.enabled);
+            cluster.heaviest = heaviest.unwrap_or_default();
         }
         cluster
     }
 
-    async fn ask_with_alarms(config: &Config, depth: Depth) -> Cluster {
-        let (cluster, alarms) = tokio::join!(Cluster::ask(config, depth), alarms(config));
-        let alarms = alarms.unwrap_or_default();
-        Cluster { alarms, ..cluster }
-    }
-
-    /// Fetches status, metrics, alarms, auth status and the dominant key prefix, and tries a read at each member.
-    pub async fn inspect(config: &Config) -> Cluster {
-        let (mut cluster, read, auth_enabled, heaviest) = tokio::join!(
-            Cluster::ask_with_alarms(config, Depth::Health),
-            read(config),
-            auth_enabled(config),
-            heaviest(config),
-        );
-
-        // The read through `--endpoints` may have reached the only member that fails.
-        let latencies = cluster
-            .nodes
-            .iter()
-            .filter_map(|node| node.read.clone()?.ok());
-        let fastest = latencies.min();
-        cluster.read = Some(read.or_else(|error| fastest.ok_or_else(|| error.to_string())));
-        cluster.auth_enabled = auth_enabled.ok();
-        cluster.heaviest = heaviest.unwrap_or_default();
-        cluster
+    /// Connects to a server that follows a leader, for the calls that any member can answer.
+    async fn connect_to_cluster(&self, config: &Config) -> Option<Client> {
+        let nodes = self.nodes.iter().chain(&self.proxies).filter(|node| {
+            let status = node.status.as_ref();
+            status.is_some_and(|status| status.leader != 0 && !status.is_learner)
+        });
+        // A leader can still answer if the link to one of its followers is blocked.
+        let best =
+            nodes.min_by_key(|node| (node.distrust.is_some(), node.id() != self.leader()))?;
+        client_of(&best.endpoint, config).await.ok()
     }
 
     /// Fetches the members' data hashes and the certificates. This is slow, because each member reads all of its data.
@@ -570,10 +525,12 @@ impl Cluster {
         connected.await.ok()?.ok()?;
 
         let from_peer = async {
-            let url = Url::parse(self.owner(node)?.peer_urls.first()?).ok()?;
+            // With TLS, the peer port would reject this client, and log that as a fault between the members.
+            let url = Url::parse(self.owner(node)?.peer_urls.first()?).ok();
+            let target = url.filter(|url| !url.is_secure())?.target();
             let page = config
                 .dialer
-                .get(&url.target(), "/members", SAMPLE_INTERVAL)
+                .get(&target, "/members", SAMPLE_INTERVAL)
                 .await
                 .ok()?;
             if page.status == http::StatusCode::SERVICE_UNAVAILABLE {
@@ -584,8 +541,15 @@ impl Cluster {
                 .alive()
                 .find_map(|(_, status)| status.header)?
                 .cluster_id;
-            let theirs = page.headers.get("x-etcd-cluster-id")?;
-            (*theirs != format!("{ours:x}")).then_some(Silence::OtherCluster)
+            if *page.headers.get("x-etcd-cluster-id")? != format!("{ours:x}") {
+                return Some(Silence::OtherCluster);
+            }
+
+            let is_kv = page.headers.contains_key("x-kv-incarnation");
+            let is_other = |node: &MemberProbe| if is_kv { node.is_etcd() } else { node.is_kv() };
+            self.running()
+                .any(is_other)
+                .then_some(Silence::OtherProgram)
         };
 
         from_peer.await.or(Some(Silence::NotServing))
@@ -626,7 +590,7 @@ impl Cluster {
     }
 
     /// Fetches the members' peer certificates, but only if a member is unreachable or has no leader. Needless fetches
-    /// would add warnings to the logs of members that reject the user's certificate.
+    /// would add warnings to the logs of etcd.
     async fn peer_certificates(&self, config: &Config) -> Vec<(u64, Summary)> {
         if !self.members.iter().any(|member| self.is_cut_off(member)) {
             return Vec::new();
@@ -673,22 +637,13 @@ impl Cluster {
             .collect()
     }
 
-    /// Marks the endpoints from `--endpoints` that a member also advertises.
-    fn mark_advertised(&mut self) {
-        let advertised_urls = self.members.iter().flat_map(|member| &member.client_urls);
-        let advertised_urls: BTreeSet<String> =
-            advertised_urls.map(|url| without_scheme(url)).collect();
-        for node in &mut self.nodes {
-            node.advertised |= advertised_urls.contains(&without_scheme(&node.endpoint));
-        }
-    }
-
     /// Returns the servers that answered, once per member.
     pub fn alive(&self) -> impl Iterator<Item = (&MemberProbe, &StatusResponse)> {
-        let mut seen = BTreeSet::new();
-        self.nodes.iter().filter_map(move |node| {
-            let status = node.status.as_ref()?;
-            seen.insert(node.id()).then_some((node, status))
+        self.nodes.iter().enumerate().filter_map(|(at, node)| {
+            let is_repeated = self.nodes[..at]
+                .iter()
+                .any(|other| other.is_same_member(node));
+            Some((node, node.status.as_ref().filter(|_| !is_repeated)?))
         })
     }
 
@@ -696,7 +651,7 @@ impl Cluster {
     /// they are not used on that member for `--auth-token-ttl`.
     pub fn rejects_token(&self) -> bool {
         let rejected = Some(ApiError::InvalidAuthToken);
-        self.nodes.iter().any(|node| node.refusal == rejected)
+        self.nodes.iter().any(|node| node.refusal() == rejected)
     }
 
     /// Returns true if the member has sent its status or its health, or may be healthy but cannot be queried with the
@@ -708,7 +663,23 @@ impl Cluster {
 
     /// Returns the servers that have sent no status, but a reason in `/health`.
     pub(crate) fn unhealthy(&self) -> impl Iterator<Item = &MemberProbe> {
-        self.nodes.iter().filter(|node| node.unhealthy.is_some())
+        let nodes = self.nodes.iter().filter(|node| node.status.is_none());
+        nodes.filter(|node| node.unhealthy.is_some())
+    }
+
+    /// Returns the servers with a failed handshake or login, except those that have sent their status from another
+    /// endpoint.
+    pub(crate) fn unseen(&self) -> impl Iterator<Item = &MemberProbe> {
+        let unseen = self.nodes.iter().filter(|node| node.is_unseen());
+        unseen.filter(|node| {
+            self.owner(node)
+                .is_none_or(|member| !self.has_status(member))
+        })
+    }
+
+    /// Returns true unless the member is down, or cannot be reached.
+    pub(crate) fn may_run(&self, member: &Member) -> bool {
+        self.answers(member) || self.unseen().any(|node| self.owner(node) == Some(member))
     }
 
     /// Returns the servers that have sent their status or their health.
@@ -723,17 +694,14 @@ impl Cluster {
     /// Returns the endpoints that cannot be queried with the user's credentials, except those whose member has sent its
     /// status from another endpoint.
     pub(crate) fn hidden(&self) -> impl Iterator<Item = &MemberProbe> {
-        let hidden = self.nodes.iter().filter(|node| node.is_hidden);
-        hidden.filter(|node| {
-            self.owner(node)
-                .is_none_or(|member| !self.has_status(member))
-        })
+        self.unseen().filter(|node| node.is_hidden)
     }
 
     /// Returns the member that advertises the node's endpoint.
     pub fn owner(&self, node: &MemberProbe) -> Option<&Member> {
         let endpoint = without_scheme(&node.endpoint);
-        self.members.iter().find(|member| {
+        let lists = self.nodes.iter().flat_map(|node| &node.members);
+        self.members.iter().chain(lists).find(|member| {
             let mut urls = member.client_urls.iter();
             urls.any(|url| without_scheme(url) == endpoint)
         })
@@ -749,11 +717,16 @@ impl Cluster {
         let all = self.members.len().max(answering);
         let leader = match self.leader() {
             Some(leader) => format!("{} leads", self.name(leader)),
+            None if self.unseen().next().is_some() => "they know no leader".into(),
             None => "no leader".into(),
         };
 
         let endpoints = self.nodes.iter().map(|node| &node.endpoint[..]);
         match answering {
+            _ if self.is_split() => format!(
+                "The servers form {} separate clusters.",
+                self.clusters().len()
+            ),
             0 if self.is_behind_proxy() => format!(
                 "The members cannot be seen through the proxy at {}.",
                 self.proxy_endpoints().join(", ")
@@ -762,7 +735,7 @@ impl Cluster {
                 "No member can be queried at {}.",
                 Vec::from_iter(endpoints).join(", ")
             ),
-            _ if self.hidden().next().is_some() => format!(
+            _ if self.unseen().next().is_some() => format!(
                 "{answering} of {all} members can be queried from here, {leader}, revision {}.",
                 self.revision()
             ),
@@ -780,6 +753,16 @@ impl Cluster {
             .chain(&self.proxies)
             .filter_map(MemberProbe::revision);
         revisions.max().unwrap_or_default()
+    }
+
+    /// Returns how many committed entries of its cluster a server has not applied.
+    pub fn entries_behind(&self, node: &MemberProbe) -> u64 {
+        let peers = self.alive().filter(|(other, _)| !other.is_foreign_to(node));
+        let newest = peers.map(|(_, status)| status.raft_index).max();
+        let applied = node.status.as_ref().map(|status| status.raft_applied_index);
+        newest
+            .zip(applied)
+            .map_or(0, |(newest, applied)| newest.saturating_sub(applied))
     }
 
     /// Returns the leader according to the server with the highest term, or `None` if no server knows a leader.
@@ -800,9 +783,21 @@ impl Cluster {
         }
     }
 
+    /// Returns the member that a server is, or should be. With two clusters, only its own list may have it.
+    pub fn member_of<'a>(&'a self, node: &'a MemberProbe) -> Option<&'a Member> {
+        let mut members = node.members.iter().chain(&self.members);
+        match node.id() {
+            Some(id) => members.find(|member| member.id == id),
+            None => self.owner(node),
+        }
+    }
+
     pub fn name_of(&self, node: &MemberProbe) -> String {
-        let id = node.id().or_else(|| Some(self.owner(node)?.id));
-        id.map_or_else(|| node.endpoint.clone(), |id| self.name(id))
+        match (self.member_of(node), node.id()) {
+            (Some(member), _) if !member.name.is_empty() => member.name.clone(),
+            (Some(&Member { id, .. }), _) | (None, Some(id)) => self.name(id),
+            (None, None) => node.endpoint.clone(),
+        }
     }
 }
 
@@ -845,71 +840,11 @@ pub async fn find_proxies(config: &Config) -> Vec<String> {
     join_all(checks).await.into_iter().flatten().collect()
 }
 
-/// Returns the first list of real members, and the endpoints that have listed proxies until then. This needs no quorum.
-async fn members(config: &Config) -> (Vec<Member>, Vec<String>) {
-    let list = async |endpoint: &String| {
-        let request = MemberListRequest {
-            linearizable: false,
-        };
-        let client = client_of(endpoint, config).await?;
-        let listed = client.cluster().list(request).await;
-        listed.map(|listed| (endpoint.clone(), listed.members))
-    };
-
-    let mut proxies = Vec::new();
-    let mut answers: FuturesUnordered<_> = config.endpoints.iter().map(list).collect();
-    while let Some(answer) = answers.next().await {
-        match answer {
-            Ok((endpoint, members)) if lists_proxies(&members) => proxies.push(endpoint),
-            Ok((_, members)) => return (members, proxies),
-            Err(_) => {}
-        }
-    }
-    (Vec::new(), proxies)
-}
-
 /// Returns the path and a summary of the user's client certificate.
 pub(crate) fn own_certificate(config: &Config) -> Option<(String, Summary)> {
     let (path, _) = config.dialer.certificate()?;
     let summary = Summary::read(&path).ok()?;
     Some((path, summary))
-}
-
-/// Checks that the server answers a read. "Permission denied" also shows that it works.
-pub async fn probe(client: &Client, serializable: bool) -> kv_client::Result<()> {
-    let request = RangeRequest {
-        serializable,
-        ..RangeRequest::one("health")
-    };
-    match client.kv().range(request).await {
-        Err(error) if !error.is(ApiError::PermissionDenied) => Err(error),
-        _ => Ok(()),
-    }
-}
-
-/// Returns the latency of a linearizable read.
-async fn read(config: &Config) -> kv_client::Result<Duration> {
-    let client = connect(config).await?;
-
-    // Do not time the first read, because it also connects and logs in.
-    probe(&client, true).await?;
-    timed_read(&client).await
-}
-
-async fn timed_read(client: &Client) -> kv_client::Result<Duration> {
-    let start = Instant::now();
-    probe(client, false).await?;
-    Ok(start.elapsed())
-}
-
-async fn alarms(config: &Config) -> kv_client::Result<Vec<AlarmMember>> {
-    let maintenance = connect(config).await?.maintenance();
-    Ok(maintenance.alarm(AlarmRequest::default()).await?.alarms)
-}
-
-async fn auth_enabled(config: &Config) -> kv_client::Result<bool> {
-    let auth = connect(config).await?.auth();
-    Ok(auth.status(AuthStatusRequest {}).await?.enabled)
 }
 
 /// Minimum number of keys for counting them by prefix. With fewer keys, their distribution does not matter.
@@ -919,8 +854,7 @@ const MIN_KEYS_TO_COUNT: i64 = 10_000;
 const MAX_PREFIXES_PER_LEVEL: usize = 30;
 
 /// Descends segment by segment to the longest prefix that holds at least half of all keys.
-async fn heaviest(config: &Config) -> kv_client::Result<Option<(String, i64, i64)>> {
-    let client = connect(config).await?;
+async fn heaviest(client: &Client) -> kv_client::Result<Option<(String, i64, i64)>> {
     let count = async |prefix: &str| {
         let request = RangeRequest {
             serializable: true,
@@ -940,7 +874,7 @@ async fn heaviest(config: &Config) -> kv_client::Result<Option<(String, i64, i64
             .as_ref()
             .map_or("", |(prefix, ..): &(String, i64, i64)| &prefix[..]);
         let mut below = Vec::new();
-        keys(above, &client, &mut below).await?;
+        keys(above, client, &mut below).await?;
         let prefixes = below.into_iter().map(|candidate| candidate.word);
         let prefixes = prefixes
             .filter(|word| word.ends_with('/'))

@@ -8,12 +8,14 @@ use kv_api::error::ApiError::*;
 use kv_api::etcdserverpb::{
     AuthRoleGetRequest, AuthUserGetRequest, AuthUserListRequest, StatusResponse,
 };
+use kv_base::LocalCause;
 use kv_client::{Cause, Client, Config};
 use kv_cmdline::terminal::escaped;
 use kv_cmdline::{Diagnostics, Failure, suggestion};
 use kv_text::quote_for_shell;
 
-use super::cluster::{Cluster, has_full_disk, own_certificate};
+use super::cluster::{Cluster, MemberProbe, has_full_disk, own_certificate};
+use crate::rules::list;
 use crate::size;
 
 /// The least timeout for a diagnostic request. It is short because it delays the error message.
@@ -66,7 +68,7 @@ pub async fn flags_for_repairs(config: &Config, flags: String) -> String {
     }
 
     let list_users = async {
-        let client = Client::connect(config.clone()).await?;
+        let client = Client::connect(config.clone()).await?.as_probe();
         client.auth().user_list(AuthUserListRequest {}).await
     };
     match tokio::time::timeout(short_timeout(config), list_users).await {
@@ -98,6 +100,26 @@ async fn ask(cause: Cause, config: &Config) -> Option<Diagnostics> {
 
 /// Reports each member's database size, and whether there is enough space again.
 fn space(cluster: &Cluster) -> Diagnostics {
+    let mut errors = cluster.alive().flat_map(|(_, status)| &status.errors);
+    let has_alarm = errors.any(|error| error.contains("alarm:NOSPACE"));
+    let full = cluster.alive().filter(|(_, status)| has_full_disk(status));
+    let full = Vec::from_iter(full.map(|(node, _)| cluster.name_of(node)));
+    let is_disk_full = !full.is_empty() || cluster.running().any(MemberProbe::lacks_disk_space);
+
+    // The advice for the quota would delete all history, although other files may fill the disk.
+    if is_disk_full && !has_alarm {
+        let whose = if full.is_empty() {
+            "another member".into()
+        } else {
+            list(&full)
+        };
+        let text = format!(
+            "The disk of {whose} is nearly full. Until there is space, keys can only be read and deleted.\n\
+             Delete other files there, or enlarge the disk. Writes then work again, without a restart."
+        );
+        return Diagnostics::new(text).with_cause(Some(Cause::Local(LocalCause::DiskFull)));
+    }
+
     let used = cluster.alive().map(|(node, status)| {
         let used = size(status.db_size_in_use);
         let all = size(status.db_size);
@@ -110,7 +132,7 @@ fn space(cluster: &Cluster) -> Diagnostics {
     let has_space = |(_, status): (_, &StatusResponse)| {
         status.db_size_quota > 0 && status.db_size < status.db_size_quota / 10 * 9
     };
-    if cluster.alive().any(|(_, status)| has_full_disk(status)) {
+    if is_disk_full {
         text.push_str("\nA disk is nearly full. To find it:  kv doctor");
     } else if cluster.alive().next().is_some() && cluster.alive().all(has_space) {
         text.push_str("\nThere is enough space again. To allow writes:  kv ctl alarm disarm");
@@ -182,6 +204,8 @@ fn members(cluster: &Cluster) -> Diagnostics {
             let urls = member.client_urls.join(", ");
             let state = if urls.is_empty() {
                 "has never started".into()
+            } else if cluster.may_run(member) {
+                format!("cannot be seen from here: a handshake or a login fails on {urls}")
             } else {
                 format!("does not respond on {urls}")
             };
@@ -192,7 +216,14 @@ fn members(cluster: &Cluster) -> Diagnostics {
     let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
     let silent = silent.filter(|_| cluster.members.is_empty());
     let cause = silent.clone().find_map(|node| node.cause);
-    let silent = silent.map(|node| format!("{} does not respond: {}", node.endpoint, node.problem));
+    let silent = silent.map(|node| {
+        let state = if node.is_unseen() {
+            "cannot be seen from here"
+        } else {
+            "does not respond"
+        };
+        format!("{} {state}: {}", node.endpoint, node.problem)
+    });
 
     Diagnostics::new(Vec::from_iter(alive.chain(absent).chain(silent)).join("\n")).with_cause(cause)
 }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::cluster::{MemberProbe, SAMPLE_INTERVAL};
+use super::cluster::MemberProbe;
+use super::survey::SAMPLE_INTERVAL;
 
 /// What one client has used with one priority.
 #[derive(Debug, Default)]

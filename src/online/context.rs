@@ -234,9 +234,7 @@ impl Context {
         }
 
         if let Some(reason) = config.distrust(endpoint) {
-            kv_cmdline::remark(format_args!(
-                "Warning: {endpoint:?} gets no password or token: {reason}."
-            ));
+            warn_of_distrust(endpoint, reason);
         }
         Ok(config.only(endpoint))
     }
@@ -343,6 +341,13 @@ impl Context {
     pub fn is_interactive(&self) -> bool {
         io::stdin().is_terminal()
     }
+}
+
+/// Prints the `reason` from [`Config::distrust`].
+pub fn warn_of_distrust(endpoint: &str, reason: &str) {
+    kv_cmdline::remark(format_args!(
+        "Warning: {endpoint:?} gets no password or token: {reason}."
+    ));
 }
 
 async fn connect(config: Config) -> Result<Client, Failure> {

@@ -7,5 +7,5 @@ mod context;
 mod flags;
 pub mod side;
 
-pub use context::{Context, Settings};
+pub use context::{Context, Settings, warn_of_distrust};
 pub use flags::{GivenFlags, Globals, login, variable_name};

@@ -616,7 +616,7 @@ fn long_keys_and_repeated_fields_give_small_responses() {
 }
 
 #[test]
-fn the_leader_can_be_moved_and_a_dead_member_is_reported() {
+fn the_leader_can_be_moved_and_a_dead_member_is_reported_and_avoided() {
     let dir = TempDir::new("console");
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);
     let first = Local::start(&servers[0], &["--write"]);
@@ -646,6 +646,14 @@ fn the_leader_can_be_moved_and_a_dead_member_is_reported() {
             .contains("m2 does not answer"),
         "{cluster}"
     );
+
+    // This console's only endpoint is the dead member.
+    let has_keys = |tree: &Value| tree["total"] == 0;
+    ask_until(|| local.1.call("tree", json!({})), has_keys);
+    let cluster = ask_until(|| members(&local.1), is_lost);
+    assert_eq!(cluster["members"][2]["name"], "m2");
+
+    servers.iter_mut().for_each(Server::kill);
     let error = &local.1.call("tree", json!({}))["error"];
     assert_eq!(error["code"], "unavailable");
     assert!(
@@ -654,11 +662,9 @@ fn the_leader_can_be_moved_and_a_dead_member_is_reported() {
             .contains(&servers[2].client_port().to_string()),
         "{error}"
     );
+    servers[1].spawn();
     servers[2].restart();
-    ask_until(
-        || local.1.call("tree", json!({})),
-        |tree| tree["total"] == 0,
-    );
+    ask_until(|| local.1.call("tree", json!({})), has_keys);
 }
 
 #[test]

@@ -14,6 +14,7 @@ mod etcdutl;
 mod first_use;
 mod formats;
 mod guides;
+mod health;
 mod help_examples;
 mod history;
 mod kv_extensions;

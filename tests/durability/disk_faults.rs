@@ -21,6 +21,7 @@ use tonic::{Code, Status};
 
 use crate::harness::files::{corrupt_files, files_below};
 use crate::harness::fuse_disk::LossyDisk;
+use crate::harness::http::get;
 use crate::harness::{
     Server, TempDir, ask_until, block_on, eventually, free_port, shell, wait_until,
 };
@@ -347,6 +348,18 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
     });
     let is_right = refusal.message().ends_with("database space exceeded");
     assert!(is_right, "{refusal}");
+
+    let endpoint = format!("--endpoints={}", server.client_url());
+    for (command, wanted) in [
+        ("health", "writes fail, because a disk is nearly full"),
+        ("put a 1", "Delete other files there"),
+    ] {
+        let run = || shell::run(&format!("kv {command} {endpoint}"), false);
+        let output = ask_until(run, |output| shell::text(output).contains(wanted));
+        assert!(!output.status.success() && !shell::text(&output).contains("compaction"));
+    }
+    assert!(get(&server, "/health").contains(r#""false","reason":"NOSPACE"#));
+    assert!(get(&server, "/health?exclude=NOSPACE").contains(r#""true""#));
 
     server.kill();
     server.restart();

@@ -23,9 +23,10 @@ export function health({ data, error }) {
   const lagging = data.members.find(({ lag }) => lag >= NOTABLE_LAG);
   const problems = data.findings.filter(({ level }) => level !== "note");
   if (data.behind_proxy) return problems.length ? { tone: "bad", text: count(problems.length, "problem") } : { tone: "", text: "Through a proxy" };
+  if (data.split) return { tone: "bad", text: "Separate clusters" };
   const tone = !data.leader || problems.some(({ level }) => level === "broken") ? "bad" : "warn";
   if (down) return { tone, text: `${count(down, "member")} down` };
-  if (!data.leader) return { tone, text: "No leader" };
+  if (!data.leader) return { tone, text: data.members.some(({ role }) => role === "unknown") ? "Cannot see all members" : "No leader" };
   if (data.alarms.length) return { tone: "bad", text: count(data.alarms.length, "alarm") };
   if (data.links) return { tone, text: "Broken link" };
   if (lagging) return { tone, text: `${lagging.name} lags` };

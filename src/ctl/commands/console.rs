@@ -37,7 +37,7 @@ impl Console {
         let mut config = context.client_config().await?;
         config.refused_limit = Some(Duration::ZERO);
         // Rank the endpoints, so that reads avoid a member that is connected but does not answer.
-        config.ranks_endpoints = config.endpoints.len() > 1;
+        config.ranks_endpoints = true;
         let client = Client::connect(config.clone()).await?;
 
         let bound = bind(self.port)?;
@@ -46,6 +46,14 @@ impl Console {
         let token = format!("{:032x}", u128::from_le_bytes(random));
         let port = bound.port().unwrap_or_default();
         let url = format!("http://127.0.0.1:{port}{}#token={token}", kv_console::PATH);
+
+        let endpoints = config.endpoints.join(", ");
+        let flags = context.connection_flags();
+        let console = Arc::new(kv_console::Console::new(
+            token, config, flags, client, self.write,
+        ));
+        // Learn the other members before the first call, in case the endpoints die.
+        console.survey().await;
         context.reporter().result(&url, json!({ "url": url }))?;
 
         let mode = if self.write {
@@ -53,15 +61,10 @@ impl Console {
         } else {
             "It is read-only; --write allows changes."
         };
-        let endpoints = config.endpoints.join(", ");
         kv_cmdline::remark(format_args!(
             "Open this URL for the console of {endpoints}. {mode} Press Ctrl-C to stop."
         ));
 
-        let flags = context.connection_flags();
-        let console = Arc::new(kv_console::Console::new(
-            token, config, flags, client, self.write,
-        ));
         let settings = kv_net::Settings {
             http1: true,
             ..Default::default()
@@ -70,7 +73,7 @@ impl Console {
             served = kv_net::serve(bound, console.clone(), settings, CancellationToken::new()) => {
                 served.map_err(Failure::error)
             }
-            () = console.record_charts() => Ok(()),
+            () = console.keep_surveying() => Ok(()),
         }
     }
 }

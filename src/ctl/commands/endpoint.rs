@@ -1,15 +1,18 @@
 //! `endpoint`: health, status and data hash of individual servers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use kv_api::error::ApiError::AuthFailed;
 use kv_api::etcdserverpb::{
-    AlarmRequest, AlarmType, HashKvRequest, HashKvResponse, Member, MemberListRequest,
+    AlarmMember, AlarmRequest, AlarmType, HashKvRequest, HashKvResponse, MemberListRequest,
     StatusRequest, StatusResponse,
 };
-use kv_client::{Client, lists_proxies};
-use kv_cmdline::{Failure, Format, Grid, Voice, progress};
+use kv_base::disk_space;
+use kv_client::{Client, Config, lists_proxies};
+use kv_cmdline::{Exit, Failure, Format, Grid, Voice, progress};
+use kv_doctor::{Cluster, Depth, MemberProbe, Scope, Survey};
 use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render, list_or_null};
 use kv_runtime::task;
@@ -18,8 +21,7 @@ use serde_json::{Value, json};
 
 use crate::long_call::{Series, size};
 
-/// Timeout for reading kv's version from the metrics. After it, the table has only that of etcd's API.
-const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
+const NO_MEMBER_LIST: &str = "failed to fetch endpoints from etcd cluster member list";
 
 /// Inspect individual members
 #[derive(Debug, Args)]
@@ -36,7 +38,7 @@ pub(crate) struct Endpoint {
 enum Command {
     /// Check that each endpoint reaches a quorum and has no alarm
     ///
-    /// The exit code is 1 if any endpoint fails.
+    /// The exit code is 1 if any endpoint fails, also for a full disk. As `kv`, it is also 1 for two clusters.
     #[command(override_usage = "health")]
     Health,
     /// Show the role, version and database size of each endpoint
@@ -67,11 +69,14 @@ impl Endpoint {
         } else {
             go::parse_bool(context.variable("ETCDCTL_CLUSTER")) == Ok(true)
         };
-        let endpoints = endpoints(cluster, context).await?;
-        match self.command {
-            Command::Health => health(endpoints, context).await,
-            Command::Status => status(endpoints, context).await,
-            Command::Hashkv(command) => hash_kv(endpoints, command.rev, context).await,
+        match (self.command, context.voice) {
+            (Command::Health, Voice::Own) => health(cluster, context).await,
+            (Command::Health, Voice::Etcd) => health_as_etcdctl(cluster, context).await,
+            (Command::Status, Voice::Own) => status(cluster, context).await,
+            (Command::Status, Voice::Etcd) => status_as_etcdctl(cluster, context).await,
+            (Command::Hashkv(command), _) => {
+                hash_kv(endpoints(cluster, context).await?, command.rev, context).await
+            }
         }
     }
 }
@@ -82,28 +87,22 @@ pub(crate) async fn endpoints(
     context: &mut Context,
 ) -> Result<Vec<String>, Failure> {
     if !cluster {
-        warn_of_proxies(
-            context,
-            "this concerns only one member, which the proxy chooses",
-        )
-        .await?;
+        warn_of_proxies(context, false).await?;
         return Ok(context.endpoints_config().await?.endpoints);
     }
 
     let client = context.client().await?.cluster();
-    // At a terminal, `kv status` must also work without a quorum, which is when an operator needs it most.
+    // At a terminal, `--cluster` also works without a quorum.
     let linearizable = !progress::is_shown(context.voice);
     let members = client.list(MemberListRequest { linearizable }).await;
-    let members = members.map_err(|error| {
-        Failure::from(error).context("failed to fetch endpoints from etcd cluster member list")
-    })?;
+    let members = members.map_err(|error| Failure::from(error).context(NO_MEMBER_LIST))?;
 
     if context.voice == Voice::Own && lists_proxies(&members.members) {
         return Err(kv_doctor::behind_proxy(
             &context.settings()?.config.endpoints,
         ));
     }
-    warn_of_proxies(context, "the members are contacted at their own addresses").await?;
+    warn_of_proxies(context, true).await?;
 
     let members = members.members.into_iter();
     let urls: Vec<_> = members.flat_map(|member| member.client_urls).collect();
@@ -111,108 +110,281 @@ pub(crate) async fn endpoints(
     Ok(urls)
 }
 
-async fn warn_of_proxies(context: &mut Context, consequence: &str) -> Result<(), Failure> {
+async fn warn_of_proxies(context: &mut Context, cluster: bool) -> Result<(), Failure> {
     if context.voice == Voice::Own {
         for proxy in kv_doctor::find_proxies(&context.endpoints_config().await?).await {
-            kv_cmdline::remark(format_args!(
-                "Warning: {proxy} is a proxy, so {consequence}."
-            ));
+            warn_of_proxy(&proxy, cluster);
         }
     }
     Ok(())
+}
+
+fn warn_of_proxy(proxy: &str, cluster: bool) {
+    let consequence = if cluster {
+        "the members are contacted at their own addresses"
+    } else {
+        "this concerns only one member, which the proxy chooses"
+    };
+    kv_cmdline::remark(format_args!(
+        "Warning: {proxy} is a proxy, so {consequence}."
+    ));
+}
+
+/// Asks the configured endpoints, and with `all_members` also the members that they list.
+async fn survey(
+    depth: Depth,
+    all_members: bool,
+    context: &mut Context,
+) -> Result<Cluster, Failure> {
+    let survey = Survey {
+        depth,
+        scope: if all_members {
+            Scope::Cluster
+        } else {
+            Scope::Named
+        },
+        ..Survey::default()
+    };
+    let cluster = survey.run(&context.endpoints_config().await?).await;
+    if all_members {
+        cluster.require_members()?;
+    }
+
+    // etcdctl has its own exit code for a failed login, except in `endpoint health` without `--cluster`.
+    let is_wrong = |node: &MemberProbe| {
+        node.error
+            .as_ref()
+            .is_some_and(|error| error.is(AuthFailed))
+    };
+    if (all_members || depth != Depth::Health)
+        && !cluster.nodes.is_empty()
+        && cluster.nodes.iter().all(is_wrong)
+    {
+        return Err(Failure::new(
+            Exit::BadConnection,
+            kv_client::Error::from(AuthFailed),
+        ));
+    }
+
+    for proxy in &cluster.proxies {
+        warn_of_proxy(&proxy.endpoint, all_members);
+    }
+    for node in &cluster.nodes {
+        if let Some(reason) = node.distrust {
+            kv_online::warn_of_distrust(&node.endpoint, reason);
+        }
+    }
+    Ok(cluster)
+}
+
+/// Returns the servers to show, each with its address.
+///
+/// With `all_members`, scripts expect one line for each advertised URL. So another address of a member, or a proxy, is
+/// shown only if it fails.
+fn rows(cluster: &Cluster, all_members: bool) -> Vec<(String, &MemberProbe)> {
+    let is_shown = |node: &&MemberProbe| {
+        let is_alias = |other: &MemberProbe| other.advertised && other.is_same_member(node);
+        let is_extra = node.is_proxy || (!node.advertised && cluster.nodes.iter().any(is_alias));
+        !all_members || !is_extra || node.status.is_none()
+    };
+    let address = |node: &MemberProbe| {
+        let urls = cluster
+            .owner(node)
+            .into_iter()
+            .flat_map(|member| &member.client_urls);
+        let mut urls = urls.filter(|_| all_members && !node.is_unseen());
+        let url = urls.find(|url| url.ends_with(&format!("://{}", node.endpoint)));
+        url.unwrap_or(&node.endpoint).clone()
+    };
+
+    let nodes = cluster.nodes.iter().chain(&cluster.proxies);
+    nodes
+        .filter(is_shown)
+        .map(|node| (address(node), node))
+        .collect()
+}
+
+/// Fails for two clusters, or if `all_members` are wanted and no server has listed them.
+fn check_survey(cluster: &Cluster, all_members: bool) -> Result<(), Failure> {
+    if cluster.is_split() {
+        let hint = format!(
+            "{}\nDelete nothing: each may have writes that the other lacks. For the next steps:  kv doctor",
+            cluster.describe_clusters()
+        );
+        return Err(Failure::error("the endpoints belong to different clusters").with_hint(&hint));
+    }
+
+    let mut errors = cluster
+        .nodes
+        .iter()
+        .filter_map(|node| node.error.as_ref().or(node.list_error.as_ref()));
+    match errors.next() {
+        Some(error) if all_members && cluster.members.is_empty() => {
+            Err(Failure::from(error.clone()).context(NO_MEMBER_LIST))
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn health(all_members: bool, context: &mut Context) -> Result<(), Failure> {
+    let cluster = survey(Depth::Health, all_members, context).await?;
+    let report = |(endpoint, node): (String, &MemberProbe)| Report {
+        endpoint,
+        took: node.read.clone().and_then(Result::ok).unwrap_or_default(),
+        error: health_error(node),
+        is_unseen: node.is_unseen(),
+    };
+    let mut reports = Vec::from_iter(rows(&cluster, all_members).into_iter().map(report));
+
+    let absent = cluster
+        .members
+        .iter()
+        .filter(|member| all_members && member.client_urls.is_empty());
+    reports.extend(absent.map(|member| Report {
+        endpoint: cluster.name(member.id),
+        error: "it has never started, or is still joining".into(),
+        ..Report::default()
+    }));
+
+    let reports = Health(reports);
+    reports.print(context)?;
+    check_survey(&cluster, all_members)?;
+    reports
+        .verdict()
+        .map_err(|failure| failure.with_hint("To find the cause and a fix:  kv doctor"))
+}
+
+/// Returns why a server is unhealthy, or an empty string. The texts that etcdctl has come first.
+fn health_error(node: &MemberProbe) -> String {
+    let error = match (&node.read, &node.error) {
+        (Some(Ok(_)), _) => alarm_error(node.alarms.as_deref()),
+        (Some(Err(error)), _) => error.clone(),
+        (None, Some(error)) if !node.is_unseen() => error.to_string(),
+        (None, _) => node.problem.clone(),
+    };
+
+    match &node.unhealthy {
+        _ if error.is_empty() && node.lacks_disk_space() => disk_space::WRITES_FAIL.into(),
+        Some(reason) if error.is_empty() => format!("its /health reports {reason}"),
+        Some(reason) if !reason.starts_with("ALARM") => {
+            format!("{error}; its /health reports {reason}")
+        }
+        _ => error,
+    }
 }
 
 /// Probes all endpoints concurrently, and reports them in the order in which they answer.
-async fn health(endpoints: Vec<String>, context: &mut Context) -> Result<(), Failure> {
+async fn health_as_etcdctl(cluster: bool, context: &mut Context) -> Result<(), Failure> {
     let mut probes = task::Set::default();
-    for endpoint in endpoints {
+    for endpoint in endpoints(cluster, context).await? {
         let config = context.config_of(&endpoint)?;
-        probes.spawn("check health", probe(endpoint, config));
+        probes.spawn("check health", async move {
+            let start = Instant::now();
+            let error = ask(config).await.unwrap_or_else(|error| error.to_string());
+            Report {
+                endpoint,
+                took: start.elapsed(),
+                error,
+                is_unseen: false,
+            }
+        });
     }
-    let reports = Health(probes.join_all().await);
 
-    context.print(&reports)?;
-    // Print the errors separately, because the simple format and the table for a terminal omit them.
-    let is_simple = matches!(context.format()?, Format::Simple | Format::Protobuf);
-    if is_simple || context.render_options()?.terminal.is_some() {
-        for report in reports.0.iter().filter(|report| !report.error.is_empty()) {
-            kv_cmdline::remark(format_args!(
-                "{} is unhealthy: failed to commit proposal: {}",
-                report.endpoint, report.error
-            ));
+    let reports = Health(probes.join_all().await);
+    reports.print(context)?;
+    reports.verdict()
+}
+
+/// Makes the calls of etcdctl, whose failures are logged. Returns a description of the problem, or an empty string.
+async fn ask(config: Config) -> kv_client::Result<String> {
+    let client = Client::connect(config.clone()).await?;
+    kv_doctor::probe(&client).await?;
+    let alarms = client.maintenance().alarm(AlarmRequest::default()).await;
+    let error = alarm_error(alarms.ok().map(|response| response.alarms).as_deref());
+    if !error.is_empty() {
+        return Ok(error);
+    }
+
+    // etcd exits on a full disk, and kv reports it in its status. etcdctl lacks this call, so a failure is not logged.
+    let quiet = Client::connect(Config {
+        logs_failures: false,
+        token: client.login_token().or(config.token.clone()),
+        ..config
+    });
+    let status = quiet
+        .await?
+        .as_probe()
+        .maintenance()
+        .status(StatusRequest {})
+        .await;
+    if status.is_ok_and(|status| kv_doctor::lacks_disk_space(&status)) {
+        return Ok(disk_space::WRITES_FAIL.into());
+    }
+    Ok(String::new())
+}
+
+/// Describes the alarms, or returns an empty string if there are none. `None` means that the call has failed.
+fn alarm_error(alarms: Option<&[AlarmMember]>) -> String {
+    let name = |alarm: &AlarmMember| match alarm.alarm() {
+        AlarmType::Nospace => "NOSPACE ",
+        AlarmType::Corrupt => "CORRUPT ",
+        AlarmType::None => "UNKNOWN ",
+    };
+    match alarms {
+        None => "Unable to fetch the alarm list".into(),
+        Some([]) => String::new(),
+        Some(alarms) => format!(
+            "Active Alarm(s): {}",
+            String::from_iter(alarms.iter().map(name))
+        ),
+    }
+}
+
+async fn status(all_members: bool, context: &mut Context) -> Result<(), Failure> {
+    let cluster = survey(Depth::Metrics, all_members, context).await?;
+    let rows = rows(&cluster, all_members);
+    let mut status = Status {
+        brief: brief_status(&cluster, &rows),
+        answers: Vec::new(),
+    };
+
+    for (endpoint, node) in &rows {
+        match (&node.status, &node.error) {
+            (Some(response), _) => status.answers.push((endpoint.clone(), response.clone())),
+            (None, Some(error)) if !node.is_unseen() => report_status_error(endpoint, error),
+            (None, _) => report_status_error(endpoint, &node.problem),
         }
     }
+    context.print(&status)?;
 
-    if reports.0.iter().any(|report| !report.error.is_empty()) {
-        return Err(Failure::error("unhealthy cluster"));
+    check_survey(&cluster, all_members)?;
+    Failure::reported_if(status.answers.len() < rows.len())?;
+    if all_members && cluster.leader().is_none() {
+        return Err(Failure::error("no member has a leader")
+            .with_hint("To find the cause and a fix:  kv doctor"));
     }
     Ok(())
 }
 
-async fn probe(endpoint: String, config: kv_client::Config) -> Report {
-    let start = Instant::now();
-    let error = ask(config).await.unwrap_or_else(|error| error.to_string());
-    Report {
-        endpoint,
-        took: start.elapsed(),
-        error,
-    }
-}
-
-/// Does a linearizable read, then lists the alarms. Returns a description of the problem, or an empty string.
-async fn ask(config: kv_client::Config) -> kv_client::Result<String> {
-    let client = Client::connect(config).await?;
-    kv_doctor::probe(&client, false).await?;
-    let Ok(response) = client.maintenance().alarm(AlarmRequest::default()).await else {
-        return Ok("Unable to fetch the alarm list".into());
-    };
-
-    let names = response.alarms.iter().map(|alarm| match alarm.alarm() {
-        AlarmType::Nospace => "NOSPACE ",
-        AlarmType::Corrupt => "CORRUPT ",
-        AlarmType::None => "UNKNOWN ",
-    });
-    let names: String = names.collect();
-    Ok(match names.as_str() {
-        "" => names,
-        _ => format!("Active Alarm(s): {names}"),
-    })
-}
-
-async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Failure> {
+async fn status_as_etcdctl(cluster: bool, context: &mut Context) -> Result<(), Failure> {
+    let endpoints = endpoints(cluster, context).await?;
     let mut status = Status::default();
-    let wants_names =
-        context.render_options()?.terminal.is_some() || context.format()? == Format::Wide;
-    for endpoint in endpoints {
-        let client = context.client_of(&endpoint).await?;
+    for endpoint in &endpoints {
+        let client = context.client_of(endpoint).await?;
         match client.maintenance().status(StatusRequest {}).await {
             Ok(response) => status.answers.push((endpoint.clone(), response)),
-            Err(error) => {
-                kv_cmdline::remark(format_args!(
-                    "Failed to get the status of endpoint {endpoint} ({error})"
-                ));
-                status.silent.push(endpoint);
-                continue;
-            }
-        }
-
-        if wants_names {
-            let server = context.config_of(&endpoint)?.endpoint(&endpoint);
-            let metrics = server.metrics(METRICS_TIMEOUT).await;
-            status
-                .metrics
-                .extend(metrics.map(|metrics| (endpoint, metrics)));
-        }
-        if wants_names && status.members.is_empty() {
-            // Fetch the member list for the names in the table. It needs no quorum, and if it fails, the table has no
-            // names.
-            let list = client.cluster().list(MemberListRequest::default()).await;
-            status.members = list.unwrap_or_default().members;
+            Err(error) => report_status_error(endpoint, error),
         }
     }
 
     context.print(&status)?;
-    Failure::reported_if(!status.silent.is_empty())
+    Failure::reported_if(status.answers.len() < endpoints.len())
+}
+
+fn report_status_error(endpoint: &str, error: impl std::fmt::Display) {
+    kv_cmdline::remark(format_args!(
+        "Failed to get the status of endpoint {endpoint} ({error})"
+    ));
 }
 
 async fn hash_kv(
@@ -243,11 +415,14 @@ async fn hash_kv(
 
 const FORMATS: &[Format] = &[Format::Simple, Format::Table, Format::Json, Format::Fields];
 
+#[derive(Default)]
 struct Report {
     endpoint: String,
     took: Duration,
     /// The error text. Empty if the endpoint is healthy.
     error: String,
+    /// True if a handshake or a login has failed, so that the health is unknown.
+    is_unseen: bool,
 }
 
 impl Report {
@@ -257,6 +432,40 @@ impl Report {
 }
 
 struct Health(Vec<Report>);
+
+impl Health {
+    fn print(&self, context: &mut Context) -> Result<(), Failure> {
+        context.print(self)?;
+
+        // Print the errors separately, because the simple format and the table for a terminal omit them.
+        let is_simple = matches!(context.format()?, Format::Simple | Format::Protobuf);
+        if is_simple || context.render_options()?.terminal.is_some() {
+            for report in self.0.iter().filter(|report| !report.healthy()) {
+                let state = if report.is_unseen {
+                    "cannot be seen from here"
+                } else {
+                    "is unhealthy: failed to commit proposal"
+                };
+                kv_cmdline::remark(format_args!(
+                    "{} {state}: {}",
+                    report.endpoint, report.error
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn verdict(&self) -> Result<(), Failure> {
+        let failed = Vec::from_iter(self.0.iter().filter(|report| !report.healthy()));
+        match &failed[..] {
+            [] => Ok(()),
+            _ if failed.iter().all(|report| report.is_unseen) => Err(Failure::error(
+                "the health of some members cannot be seen from here",
+            )),
+            _ => Err(Failure::error("unhealthy cluster")),
+        }
+    }
+}
 
 impl Render for Health {
     fn formats(&self) -> &'static [Format] {
@@ -300,13 +509,13 @@ impl Render for Health {
 
     fn brief(&self) -> Grid {
         let row = |report: &Report| {
-            let health = if report.healthy() {
-                "healthy"
-            } else {
-                "unhealthy"
-            };
+            let endpoint = report.endpoint.clone();
             let took = format!("{:.1} ms", report.took.as_secs_f64() * 1000.0);
-            vec![report.endpoint.clone(), health.into(), took]
+            match (report.healthy(), report.is_unseen) {
+                (true, _) => vec![endpoint, "healthy".into(), took],
+                (false, true) => vec![endpoint, "unknown".into()],
+                (false, false) => vec![endpoint, "unhealthy".into()],
+            }
         };
         let mut rows: Vec<Vec<String>> = self.0.iter().map(row).collect();
         rows.sort();
@@ -335,18 +544,47 @@ impl Render for Health {
 #[derive(Default)]
 struct Status {
     answers: Vec<(String, StatusResponse)>,
-    /// The endpoints that did not respond.
-    silent: Vec<String>,
-    /// The member list, which supplies the names in the table at a terminal.
-    members: Vec<Member>,
-    /// The metrics by endpoint. They have kv's own version, for the table at a terminal.
-    metrics: BTreeMap<String, kv_client::Metrics>,
+    /// The rows of the table at a terminal, which only `kv` prints. Each begins with the name and the endpoint.
+    brief: Vec<Vec<String>>,
 }
 
-impl Status {
-    fn name(&self, is_wanted: impl Fn(&Member) -> bool) -> String {
-        let member = self.members.iter().find(|member| is_wanted(member));
-        member.map_or(String::new(), |member| member.name.clone())
+fn brief_status(cluster: &Cluster, rows: &[(String, &MemberProbe)]) -> Vec<Vec<String>> {
+    let row = |(endpoint, node): &(String, &MemberProbe)| {
+        let member = cluster.member_of(node);
+        let name = member.map(|member| member.name.clone()).unwrap_or_default();
+        let Some(status) = &node.status else {
+            return vec![name, endpoint.clone(), absence(node).into()];
+        };
+
+        // A member's status lists the alarms of all members. Strip the member IDs, and show each kind of alarm once.
+        let errors = status.errors.iter();
+        let errors = errors.filter_map(|error| error.rsplit("alarm:").next());
+        let errors = BTreeSet::from_iter(errors.map(str::trim));
+        vec![
+            name,
+            endpoint.clone(),
+            role(status).into(),
+            Vec::from_iter(errors).join(", "),
+            cluster.entries_behind(node).to_string(),
+            node.metrics.kv_version().unwrap_or(status.version.clone()),
+            size(status.db_size),
+            format!("{:x}", node.id().unwrap_or_default()),
+            status.raft_term.to_string(),
+            size(status.db_size_in_use),
+        ]
+    };
+
+    let mut rows = Vec::from_iter(rows.iter().map(row));
+    rows.sort();
+    rows
+}
+
+/// Returns what the tables show instead of the role, for a server without a status.
+pub(crate) fn absence(node: &MemberProbe) -> &'static str {
+    if node.is_unseen() {
+        "cannot see"
+    } else {
+        "no reply"
     }
 }
 
@@ -445,8 +683,8 @@ impl Render for Status {
 
     fn wide(&self) -> Grid {
         let row = |answer: &(String, StatusResponse)| {
-            let id = answer.1.header.unwrap_or_default().member_id;
-            let name = self.name(|member| member.id == id);
+            let row = self.brief.iter().find(|row| row[1] == answer.0);
+            let name = row.map(|row| row[0].clone()).unwrap_or_default();
             [vec![role(&answer.1).into(), name], cells(answer)].concat()
         };
         Grid {
@@ -456,50 +694,12 @@ impl Render for Status {
     }
 
     fn brief(&self) -> Grid {
-        let newest = self
-            .answers
-            .iter()
-            .map(|(_, status)| status.raft_index)
-            .max();
-        let newest = newest.unwrap_or_default();
-
-        let row = |(endpoint, status): &(String, StatusResponse)| {
-            let id = status.header.unwrap_or_default().member_id;
-            // A member's status lists the alarms of all members. Strip the member IDs, and show each kind of alarm
-            // once.
-            let errors = status.errors.iter();
-            let errors = errors.filter_map(|error| error.rsplit("alarm:").next());
-            let errors = BTreeSet::from_iter(errors.map(str::trim));
-            let metrics = self.metrics.get(endpoint);
-            let version = metrics.and_then(|metrics| metrics.kv_version());
-            let version = version.unwrap_or_else(|| status.version.clone());
-            vec![
-                self.name(|member| member.id == id),
-                endpoint.clone(),
-                role(status).into(),
-                Vec::from_iter(errors).join(", "),
-                newest.saturating_sub(status.raft_applied_index).to_string(),
-                version,
-                size(status.db_size),
-                format!("{id:x}"),
-                status.raft_term.to_string(),
-                size(status.db_size_in_use),
-            ]
-        };
-
-        let silent = self.silent.iter().map(|endpoint| {
-            let name = self.name(|member| member.client_urls.contains(endpoint));
-            vec![name, endpoint.clone(), "no reply".into()]
-        });
-
-        let mut rows = Vec::from_iter(self.answers.iter().map(row).chain(silent));
-        rows.sort();
         Grid {
             heading: &[
                 "NAME", "ENDPOINT", "ROLE", "ERRORS", "BEHIND", "VERSION", "DB SIZE", "ID", "TERM",
                 "IN USE",
             ],
-            rows,
+            rows: self.brief.clone(),
         }
     }
 

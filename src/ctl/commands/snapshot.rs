@@ -111,7 +111,6 @@ async fn save(
     let mut endpoints = context.endpoints_config().await?.endpoints;
     match (context.voice, &endpoints[..]) {
         (Voice::Etcd, _) | (_, []) => {}
-        (Voice::Own, [only]) => backup_source::check(only, &context.settings()?.config).await,
         (Voice::Own, _) => {
             endpoints = vec![backup_source::choose(context).await?];
             context.use_endpoint(&endpoints[0])?;

@@ -7,6 +7,7 @@ use kv_client::Cause;
 use kv_cmdline::advice;
 use kv_net::Url;
 use kv_net::tls;
+use kv_text::quote_for_shell;
 
 use super::{Finding, Level, each, finding, list};
 use crate::cluster::{Cluster, MemberProbe, Silence, without_scheme};
@@ -62,15 +63,20 @@ pub(crate) fn tls(cluster: &Cluster) -> Vec<Finding> {
 
 pub(crate) fn unreachable(cluster: &Cluster) -> Vec<Finding> {
     let silent = silent(cluster).filter(|node| !node.refuses());
-    let silent = silent.filter(|node| !matches!(node.cause, Some(Cause::Tls(_))));
+    let silent = silent.filter(|node| !node.has_tls_error() && !is_no_member(cluster, node));
     let mut by_cause: BTreeMap<Option<Silence>, Vec<&MemberProbe>> = BTreeMap::new();
     for node in silent {
         by_cause.entry(node.silence).or_default().push(node);
     }
 
     let report = |nodes: Vec<&MemberProbe>| {
-        let fix = fix_of_silence(nodes[0]);
+        let mut fix = fix_of_silence(nodes[0]);
+        if !cluster.members.is_empty() && nodes.iter().any(|node| cluster.owner(node).is_none()) {
+            fix += "\nIf a member was removed, do not start it, but delete its address from --endpoints.";
+        }
+
         let problem = match &Vec::from_iter(nodes.iter().map(|node| cluster.name_of(node)))[..] {
+            names if nodes[0].is_unseen() => format!("{} cannot be seen from here", list(names)),
             [name] => format!("{name} does not answer"),
             names if names.len() == cluster.nodes.len() => "No member answers".into(),
             names => format!("{} do not answer", list(names)),
@@ -80,11 +86,49 @@ pub(crate) fn unreachable(cluster: &Cluster) -> Vec<Finding> {
     by_cause.into_values().map(report).collect()
 }
 
+/// Returns true for a dead endpoint that cannot be another address of a member, because all members run.
+fn is_no_member(cluster: &Cluster, node: &MemberProbe) -> bool {
+    let mut members = cluster.members.iter();
+    let all_run = !cluster.members.is_empty() && members.all(|member| cluster.may_run(member));
+    all_run && !node.is_unseen() && cluster.owner(node).is_none()
+}
+
+pub(crate) fn not_a_member(cluster: &Cluster) -> Vec<Finding> {
+    let urls = cluster
+        .members
+        .iter()
+        .filter_map(|member| member.client_urls.first());
+    let urls = Vec::from_iter(urls.cloned()).join(",");
+    let report = |node: &MemberProbe| {
+        finding(
+            Level::Broken,
+            format!(
+                "{} does not answer, and no member has this address",
+                node.endpoint
+            ),
+            format!(
+                "{}; all {} members answer elsewhere",
+                node.problem,
+                cluster.members.len()
+            ),
+            format!(
+                "Its member was removed, or the address is wrong. Give the clients the current members:  --endpoints={}",
+                quote_for_shell(&urls)
+            ),
+        )
+    };
+    let nodes = silent(cluster).filter(|node| is_no_member(cluster, node));
+    nodes.map(report).collect()
+}
+
 fn fix_of_silence(node: &MemberProbe) -> String {
     const LOG: &str =
         "Find the last error of its log here:  docs/guides/members.md#if-a-member-does-not-start";
     match node.silence {
         Some(Silence::Refused) => "Start the server there. If it runs, check its --listen-client-urls.".into(),
+        Some(Silence::Handshake) => "Check the scheme and the port in --endpoints, and --cacert, --cert and --key.".into(),
+        Some(Silence::Healthy) => "A login may take too long. To wait longer for it:  kv doctor --dial-timeout=10s".into(),
+        None if node.is_unseen() => "The member does not know the token. Log in again.".into(),
         Some(Silence::NoData) => format!(
             "If its disk is not mounted, mount it. Otherwise wait: it gets the data from the other members.\n{LOG}"
         ),
@@ -92,7 +136,7 @@ fn fix_of_silence(node: &MemberProbe) -> String {
                           data directory away, and start it with --initial-cluster-state=existing. The writes that only \
                           it has are lost, so keep that directory."
             .into(),
-        Some(Silence::NotServing) => format!(
+        Some(Silence::NotServing | Silence::OtherProgram) => format!(
             "A member that starts waits for a quorum, and for space on its disk. The other members must be able to dial \
              its peer URL.\n{LOG}"
         ),
@@ -234,6 +278,30 @@ pub(crate) fn wrong_address(cluster: &Cluster) -> Vec<Finding> {
         )
     };
     silent.map(report).collect()
+}
+
+/// Finds members that the others could not dial again. Only kv reports that.
+pub(crate) fn wrong_peer_url(cluster: &Cluster) -> Vec<Finding> {
+    each(cluster, |node, _, name| {
+        let served = node.label("kv_peer_url_mismatch", "urls")?;
+        let member = cluster.member_of(node)?;
+        Some(finding(
+            Level::Risk,
+            format!(
+                "The others cannot dial {name} at its peer URL, so it is cut off when a connection ends"
+            ),
+            format!(
+                "the member list has {}, but its flags give {served}",
+                member.peer_urls.join(",")
+            ),
+            format!(
+                "If it is moving to that address or to TLS, restart it with the new flags. Otherwise correct the list:\n\
+                 kv member update {:x} --peer-urls={}",
+                member.id,
+                quote_for_shell(&served)
+            ),
+        ))
+    })
 }
 
 /// Returns true for a loopback or unspecified address, which does not work from other machines.

@@ -1,21 +1,21 @@
 //! Rules about consensus: cluster identity, quorum, leader and elections.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kv_text::format_duration;
+use kv_text::{format_duration, quote_for_shell};
 
 use super::{Finding, Level, each, finding, list, rounded_duration};
 use crate::cluster::{Cluster, age};
 
 const FIX_OTHERS: &str = "Fix the other problems in this list first.";
 
-/// Returns the number of voters that answer, the total number of voters, and the quorum size.
+/// Returns the number of voters that may run, the total number of voters, and the quorum size.
 fn quorum(cluster: &Cluster) -> (usize, usize, usize) {
     let all = cluster.voters().count();
     let alive = cluster
         .voters()
-        .filter(|voter| cluster.answers(voter))
+        .filter(|voter| cluster.may_run(voter))
         .count();
     (alive, all, all / 2 + 1)
 }
@@ -27,24 +27,89 @@ fn leaderless(cluster: &Cluster) -> Vec<String> {
     nodes.map(|node| cluster.name_of(node)).collect()
 }
 
-fn has_quorum(cluster: &Cluster) -> bool {
-    let (alive, all, needed) = quorum(cluster);
-    // With passwords, even the member list needs a quorum, for the login.
-    let is_likely = match all {
-        0 => leaderless(cluster).is_empty(),
-        _ => alive >= needed,
-    };
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Quorum {
+    /// Also if no member answers, which other rules report.
+    Likely,
+    /// It depends on members that cannot be seen from here.
+    Unknown,
+    Lost,
+}
+
+/// A failed handshake or login never counts against the quorum. Otherwise a missing certificate would lead to a forced
+/// recovery beside members that accept writes.
+fn judge_quorum(cluster: &Cluster) -> Quorum {
     // A successful linearizable read proves a quorum, even if this client cannot reach a majority itself.
-    is_likely || matches!(cluster.read, Some(Ok(_)))
+    if matches!(cluster.read, Some(Ok(_))) {
+        return Quorum::Likely;
+    }
+
+    let (alive, all, needed) = quorum(cluster);
+    let answering = cluster.voters().filter(|voter| cluster.answers(voter));
+    match all {
+        0 => judge_without_member_list(cluster),
+        _ if answering.count() >= needed => Quorum::Likely,
+        _ if alive >= needed => Quorum::Unknown,
+        _ => Quorum::Lost,
+    }
+}
+
+/// With passwords, even the member list needs a quorum, for the login. A member without a leader may be the only one
+/// that is cut off, so its metrics must show that too few others remain.
+fn judge_without_member_list(cluster: &Cluster) -> Quorum {
+    let leaderless = leaderless(cluster).len();
+    let down = cluster
+        .nodes
+        .iter()
+        .filter(|node| node.is_silent() && !node.is_unseen());
+    let sizes = cluster
+        .running()
+        .filter_map(|node| node.metrics.get("etcd_network_known_peers"));
+    let all = sizes
+        .map(|size| size as usize)
+        .max()
+        .unwrap_or(cluster.nodes.len());
+
+    match all.saturating_sub(leaderless + down.count()) {
+        _ if leaderless == 0 => Quorum::Likely,
+        others if others > all / 2 => Quorum::Unknown,
+        _ => Quorum::Lost,
+    }
+}
+
+pub(crate) fn quorum_unknown(cluster: &Cluster) -> Vec<Finding> {
+    if judge_quorum(cluster) != Quorum::Unknown {
+        return Vec::new();
+    }
+
+    let unseen = Vec::from_iter(cluster.unseen().map(|node| cluster.name_of(node)));
+    let (evidence, fix) = match &unseen[..] {
+        [] => (
+            format!(
+                "no leader at {}, and the other members were not asked",
+                list(&leaderless(cluster))
+            ),
+            "Run kv doctor with all members in --endpoints.",
+        ),
+        names => (
+            format!(
+                "a handshake or a login fails at {}, which may accept writes",
+                list(names)
+            ),
+            "Run kv doctor with the certificate or the user that these members require. Force no recovery.",
+        ),
+    };
+    let problem = "It cannot be seen from here whether the cluster has a quorum";
+    vec![finding(Level::Risk, problem, evidence, fix)]
 }
 
 pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
-    if has_quorum(cluster) {
+    if judge_quorum(cluster) != Quorum::Lost {
         return Vec::new();
     }
 
     let (alive, all, needed) = quorum(cluster);
-    let down = cluster.voters().filter(|member| !cluster.answers(member));
+    let down = cluster.voters().filter(|member| !cluster.may_run(member));
     let down: Vec<String> = down.map(|member| cluster.name(member.id)).collect();
     let (problem, evidence) = match all {
         0 => (
@@ -105,7 +170,7 @@ pub(crate) fn no_redundancy(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub(crate) fn no_leader(cluster: &Cluster) -> Vec<Finding> {
-    if !has_quorum(cluster) {
+    if judge_quorum(cluster) == Quorum::Lost {
         return Vec::new();
     }
     each(cluster, |_, status, name| {
@@ -136,37 +201,32 @@ pub(crate) fn leaders_differ(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-/// A cluster keeps its ID after `--force-new-cluster`, or if it is founded again. Only its incarnation differs then.
 pub(crate) fn clusters_differ(cluster: &Cluster) -> Vec<Finding> {
-    let mut groups: BTreeMap<_, Vec<String>> = BTreeMap::new();
-    for node in &cluster.nodes {
-        if let Some(header) = node.status.as_ref().and_then(|status| status.header) {
-            let key = (
-                header.cluster_id,
-                node.label("kv_cluster_incarnation", "incarnation"),
-            );
-            let member = format!("{} at revision {}", node.endpoint, header.revision);
-            groups.entry(key).or_default().push(member);
-        }
-    }
-
-    let ids = BTreeSet::from_iter(groups.keys().map(|(id, _)| id));
-    let incarnations = groups.keys().flat_map(|(_, incarnation)| incarnation);
-    let is_one_cluster = ids.len() < 2 && incarnations.count() < 2;
-    if is_one_cluster {
+    if !cluster.is_split() {
         return Vec::new();
     }
 
-    let lines = groups.iter().zip(1..).map(|(((id, _), members), number)| {
-        format!("cluster {number}, ID {id:x}: {}", list(members))
-    });
+    let backups = cluster
+        .clusters()
+        .into_iter()
+        .zip(1..)
+        .map(|(nodes, number)| {
+            let newest = nodes
+                .iter()
+                .max_by_key(|node| (matches!(node.read, Some(Ok(_))), node.revision()));
+            let endpoint = quote_for_shell(&newest.unwrap_or(&nodes[0]).endpoint);
+            format!("\nkv snapshot save cluster-{number}.db --endpoints={endpoint}")
+        });
     vec![finding(
         Level::Broken,
         "The endpoints belong to different clusters",
-        Vec::from_iter(lines).join("\n"),
-        "Pass the endpoints of one cluster in --endpoints or ETCDCTL_ENDPOINTS.\n\
-         If they should be one cluster, delete nothing: each may have writes that the other lacks.\n\
-         Save both, and then stop one:  kv snapshot save FILE --endpoints=URL",
+        cluster.describe_clusters(),
+        format!(
+            "Pass the endpoints of one cluster in --endpoints or ETCDCTL_ENDPOINTS.\n\
+             If they should be one cluster, delete nothing: each may have writes that the other lacks.\n\
+             Save each one, and then stop all but one:{}",
+            String::from_iter(backups)
+        ),
     )]
 }
 
@@ -174,7 +234,7 @@ pub(crate) fn no_agreement(cluster: &Cluster) -> Vec<Finding> {
     let Some(Err(problem)) = &cluster.read else {
         return Vec::new();
     };
-    if cluster.alive().next().is_none() || !has_quorum(cluster) {
+    if cluster.alive().next().is_none() || judge_quorum(cluster) != Quorum::Likely {
         return Vec::new();
     }
 
@@ -188,9 +248,9 @@ pub(crate) fn no_agreement(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-/// Finds members at which a read fails, while it works at another. [`no_agreement`] reports that it works at none.
+/// Finds members at which a read fails, while it may work at another. [`no_agreement`] reports that it works at none.
 pub(crate) fn reads_fail(cluster: &Cluster) -> Vec<Finding> {
-    if !matches!(cluster.read, Some(Ok(_))) {
+    if !matches!(cluster.read, Some(Ok(_))) && judge_quorum(cluster) != Quorum::Unknown {
         return Vec::new();
     }
 

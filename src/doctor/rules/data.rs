@@ -1,6 +1,6 @@
 //! Rules about stored data: corruption, quota, compaction and disk space.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kv_api::etcdserverpb::{AlarmType, HashKvResponse};
@@ -241,7 +241,7 @@ pub(crate) fn not_compared(cluster: &Cluster) -> Vec<Finding> {
         return Vec::new();
     }
 
-    let distrusted = cluster.alive().filter(|(node, _)| node.is_distrusted);
+    let distrusted = cluster.alive().filter(|(node, _)| node.distrust.is_some());
     let distrusted: Vec<u64> = distrusted.filter_map(|(node, _)| node.id()).collect();
     let mut hashes = cluster.hashes.iter();
     let is_withheld = hashes.all(|(id, hash)| hash.is_ok() || distrusted.contains(id));
@@ -279,6 +279,35 @@ pub(crate) fn nearly_full(cluster: &Cluster) -> Vec<Finding> {
             )
         })
     })
+}
+
+pub(crate) fn quotas_differ(cluster: &Cluster) -> Vec<Finding> {
+    let mut quotas: BTreeMap<i64, Vec<String>> = BTreeMap::new();
+    for (node, status) in cluster
+        .alive()
+        .filter(|(_, status)| status.db_size_quota != 0)
+    {
+        quotas
+            .entry(status.db_size_quota)
+            .or_default()
+            .push(cluster.name_of(node));
+    }
+    if quotas.len() < 2 {
+        return Vec::new();
+    }
+
+    let lines = quotas
+        .iter()
+        .map(|(quota, names)| match u64::try_from(*quota) {
+            Ok(bytes) => format!("{}: {}", list(names), human_size(bytes)),
+            Err(_) => format!("{}: no quota", list(names)),
+        });
+    vec![finding(
+        Level::Risk,
+        "The members have different quotas, and the lowest one stops the writes of all",
+        Vec::from_iter(lines).join("\n"),
+        "Start all members with the same --quota-backend-bytes, one at a time.",
+    )]
 }
 
 /// Finds members that have compacted, defragmented or cleared an alarm by themselves since they started.
@@ -372,11 +401,16 @@ pub(crate) fn disk_full(cluster: &Cluster) -> Vec<Finding> {
         let free = node.metrics.get("kv_disk_free_bytes")?;
         let is_full = node.status.as_ref().is_some_and(has_full_disk);
         let level = if is_full { Level::Broken } else { Level::Risk };
+        let consequence = if is_full && node.lacks_disk_space() {
+            ", and writes fail"
+        } else {
+            ""
+        };
 
         (is_full || free < FREE_BYTES_LOW).then(|| {
             finding(
                 level,
-                format!("The disk of {name} is nearly full"),
+                format!("The disk of {name} is nearly full{consequence}"),
                 format!("{} are free for its data or its log", human_size(free as u64)),
                 "Delete or move other files, or enlarge the disk:  df -h\n\
                  If that is impossible, delete keys and history:  docs/guides/monitoring.md#a-disk-is-full",

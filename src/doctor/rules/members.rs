@@ -6,7 +6,37 @@ use std::time::Duration;
 use kv_api::etcdserverpb::Member;
 
 use super::{Finding, Level, finding, list, rounded_duration};
-use crate::cluster::{Cluster, age};
+use crate::cluster::{Cluster, MemberProbe, Silence, age};
+
+/// Finds a move between etcd and kv that has stopped halfway. The links between the two programs then look broken.
+pub(crate) fn mixed_programs(cluster: &Cluster) -> Vec<Finding> {
+    let names = |is_program: fn(&MemberProbe) -> bool| {
+        let running = Vec::from_iter(cluster.running().filter(|node| is_program(node)));
+        // A member of the minority does not serve clients after its start, so only its peer port has answered.
+        let waiting = cluster
+            .nodes
+            .iter()
+            .filter(|node| node.silence == Some(Silence::OtherProgram));
+        let waiting = waiting.filter(|_| running.is_empty());
+        let nodes = waiting.chain(running.iter().copied());
+        Vec::from_iter(BTreeSet::from_iter(nodes.map(|node| cluster.name_of(node))))
+    };
+    let (kv, etcd) = (names(MemberProbe::is_kv), names(MemberProbe::is_etcd));
+    if kv.is_empty() || etcd.is_empty() {
+        return Vec::new();
+    }
+
+    vec![finding(
+        Level::Broken,
+        "Some members run etcd and others kv, and the two cannot talk to each other",
+        format!("kv runs on {}, and etcd on {}", list(&kv), list(&etcd)),
+        format!(
+            "To finish the move, stop etcd on {}, and start kv there with the same flags:  docs/guides/cluster-from-etcd.md\n\
+             To return to etcd instead:  docs/guides/back-to-etcd.md",
+            list(&etcd)
+        ),
+    )]
+}
 
 pub(crate) fn single_member(cluster: &Cluster) -> Vec<Finding> {
     if cluster.voters().count() != 1 {

@@ -71,6 +71,7 @@ type Rule = fn(&Cluster) -> Vec<Finding>;
 /// before their consequences.
 pub(crate) const RULES: &[(&str, Rule)] = &[
     ("clusters-differ", consensus::clusters_differ),
+    ("mixed-programs", members::mixed_programs),
     ("proxy", addresses::proxy),
     ("tls", addresses::tls),
     ("unknown-caller", addresses::unknown_caller),
@@ -80,8 +81,10 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
         addresses::unsupported_certificate,
     ),
     ("no-quorum", consensus::no_quorum),
+    ("quorum-unknown", consensus::quorum_unknown),
     ("disk-full", data::disk_full),
     ("unreachable", addresses::unreachable),
+    ("not-a-member", addresses::not_a_member),
     ("broken-link", network::broken_link),
     ("blocked", network::blocked),
     ("unhealthy", addresses::unhealthy),
@@ -98,6 +101,7 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
     ("slow-agreement", consensus::slow_agreement),
     ("not-compared", data::not_compared),
     ("nearly-full", data::nearly_full),
+    ("quotas-differ", data::quotas_differ),
     ("quota-recovery", data::quota_recovery),
     ("unused-space", data::unused_space),
     ("no-redundancy", consensus::no_redundancy),
@@ -120,6 +124,7 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
     ("unfinished-tls", addresses::unfinished_tls),
     ("shared-ca", addresses::shared_ca),
     ("wrong-address", addresses::wrong_address),
+    ("wrong-peer-url", addresses::wrong_peer_url),
     ("local-address", addresses::local_address),
     ("slow-log", performance::slow_log),
     ("slow-storage", performance::slow_storage),
@@ -147,12 +152,10 @@ pub fn examine(cluster: &Cluster) -> Vec<(&'static str, Finding)> {
     });
     let mut found: Vec<_> = found.collect();
 
-    // The other rules assume one cluster. Their advice could delete the only copy of some writes.
-    if let Some(("clusters-differ", _)) = found.first() {
+    // The other rules assume one cluster of one program. Their advice could delete the only copy of some writes.
+    if let Some(("clusters-differ" | "mixed-programs", _)) = found.first() {
         found.truncate(1);
-    }
-
-    if cluster.is_behind_proxy() {
+    } else if cluster.is_behind_proxy() {
         found.retain(|(name, _)| *name == "proxy");
     }
 
@@ -200,7 +203,7 @@ fn each(
 }
 
 /// Joins names as in `m1, m2 and m3`.
-fn list<T: AsRef<str>>(names: &[T]) -> String {
+pub(crate) fn list<T: AsRef<str>>(names: &[T]) -> String {
     join(names, "and")
 }
 

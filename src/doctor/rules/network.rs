@@ -225,7 +225,7 @@ impl Network<'_> {
         })
     }
 
-    /// Returns the voters that answer this client or another member.
+    /// Returns the voters that may run, or that answer another member.
     fn running_voters(&self) -> Vec<u64> {
         let is_reached = |id: u64| {
             self.links
@@ -233,7 +233,7 @@ impl Network<'_> {
                 .any(|link| link.to == id && link.state == State::Up)
         };
         let voters = self.cluster.voters();
-        let running = voters.filter(|voter| self.cluster.answers(voter) || is_reached(voter.id));
+        let running = voters.filter(|voter| self.cluster.may_run(voter) || is_reached(voter.id));
         running.map(|voter| voter.id).collect()
     }
 

@@ -13,7 +13,7 @@ use kv_client::Metrics;
 use kv_net::tls::{Cause, Summary};
 
 use super::*;
-use crate::cluster::HashError;
+use crate::cluster::{HashError, Silence};
 
 /// Three healthy members. `m1` is the leader.
 fn healthy() -> Cluster {
@@ -74,6 +74,16 @@ fn alarm(cluster: &mut Cluster, kind: AlarmType) {
 fn silence(cluster: &mut Cluster, at: usize) {
     cluster.nodes[at].status = None;
     cluster.nodes[at].problem = "nothing listens".into();
+}
+
+/// Leaves the first member without a leader, and lets the others fail for the given reason.
+fn lose_sight(cluster: &mut Cluster, fail: fn(&mut MemberProbe)) {
+    status(cluster, 0).leader = 0;
+    cluster.read = Some(Err("context deadline exceeded".into()));
+    for at in [1, 2] {
+        silence(cluster, at);
+        fail(&mut cluster.nodes[at]);
+    }
 }
 
 /// Sets both metric samples of the first server.
@@ -345,7 +355,7 @@ fn each_rule_detects_its_condition() {
             silence(c, 1);
             silence(c, 2);
         }),
-        (&["tls", "no-redundancy"], |c| {
+        (&["tls"], |c| {
             silence(c, 2);
             c.nodes[2].problem = "remote error: tls: certificate required".into();
             c.nodes[2].cause = Some(kv_client::Cause::Tls(Cause::ClientCertificateMissing));
@@ -364,10 +374,10 @@ fn each_rule_detects_its_condition() {
                 .for_each(|certificate| certificate.is_self_signed = true);
             c.peer_certificates = (1..).zip(own).collect();
         }),
-        (&["unknown-caller", "no-redundancy"], |c| {
+        (&["unknown-caller"], |c| {
             silence(c, 2);
             c.nodes[2].problem = ApiError::UserEmpty.to_string();
-            c.nodes[2].refusal = Some(ApiError::UserEmpty);
+            c.nodes[2].error = Some(ApiError::UserEmpty.into());
         }),
         (&["unsupported-certificate"], |c| {
             c.unsupported_certificates = vec![("a file".into(), "a reason".into())];
@@ -429,6 +439,65 @@ fn each_rule_detects_its_condition() {
         (&["leaders-differ"], |c| status(c, 2).leader = 3),
         (&["clusters-differ"], |c| {
             status(c, 2).header.as_mut().unwrap().cluster_id = 8;
+        }),
+        (&["clusters-differ"], |c| {
+            c.nodes[0].incarnation = Some("a".into());
+            c.nodes[2].incarnation = Some("b".into());
+        }),
+        (&[], |c| c.nodes[0].incarnation = Some("a".into())),
+        // etcd after --force-new-cluster on m3.
+        (&["clusters-differ"], |c| {
+            status(c, 2).leader = 3;
+            c.nodes[2].members = c.members[2..].to_vec();
+        }),
+        // m3 does not know yet that m2 was added.
+        (&[], |c| {
+            c.nodes[2].members = vec![c.members[0].clone(), c.members[2].clone()]
+        }),
+        (&["mixed-programs"], |c| {
+            break_links(c, KV, "1-3 2-3");
+            c.nodes[2].metrics = Metrics::parse("etcd_server_has_leader 0\n");
+        }),
+        (&["mixed-programs"], |c| {
+            break_links(c, ETCD, "");
+            silence(c, 2);
+            c.nodes[2].metrics = Metrics::default();
+            c.nodes[2].silence = Some(Silence::OtherProgram);
+        }),
+        (&["not-a-member", "even-members"], |c| {
+            silence(c, 2);
+            c.members.truncate(2);
+        }),
+        // The endpoint may be another address of the member that is down.
+        (&["unreachable", "no-redundancy"], |c| {
+            silence(c, 2);
+            c.nodes[2].endpoint = "m3.example:2379".into();
+        }),
+        (&["wrong-peer-url"], |c| {
+            show(
+                c,
+                "",
+                "kv_peer_url_mismatch{urls=\"http://10.0.0.1:9\"} 1\n",
+            );
+        }),
+        (&["quotas-differ"], |c| status(c, 2).db_size_quota *= 2),
+        (&["tls", "quorum-unknown", "no-leader"], |c| {
+            lose_sight(c, |node| {
+                node.cause = Some(kv_client::Cause::Tls(Cause::Closed))
+            });
+        }),
+        (&["unknown-caller", "quorum-unknown", "no-leader"], |c| {
+            lose_sight(c, |node| node.error = Some(ApiError::AuthFailed.into()));
+        }),
+        (&["unreachable", "quorum-unknown", "no-leader"], |c| {
+            lose_sight(c, |node| node.silence = Some(Silence::Healthy));
+        }),
+        // The login fails at the only endpoint, which may be the only member without a leader.
+        (&["unhealthy", "quorum-unknown"], |c| {
+            *c = Cluster::default();
+            c.nodes.push(MemberProbe::default());
+            c.nodes[0].unhealthy = Some("RAFT NO LEADER".into());
+            show(c, "", "etcd_network_known_peers 3\n");
         }),
         (&["no-agreement"], |c| {
             (0..3).for_each(|at| fail_read(c, at));
@@ -647,8 +716,8 @@ fn each_rule_detects_its_condition() {
 fn member_that_did_not_get_the_password_must_be_named() {
     let mut cluster = healthy();
     cluster.hashes = vec![(1, hash(5, 9)), (2, Err("permission denied".into()))];
-    for (is_distrusted, advice) in [(false, "--user=root"), (true, "--endpoints")] {
-        cluster.nodes[1].is_distrusted = is_distrusted;
+    for (distrust, advice) in [(None, "--user=root"), (Some("no TLS"), "--endpoints")] {
+        cluster.nodes[1].distrust = distrust;
         let findings = data::not_compared(&cluster);
         assert!(findings[0].fix.contains(advice), "{findings:?}");
     }

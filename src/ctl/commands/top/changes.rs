@@ -23,6 +23,8 @@ type Counts = Arc<Mutex<HashMap<String, Traffic>>>;
 
 /// Counts changes until it is dropped.
 pub(crate) struct Changes {
+    /// The client of the watch, which resumes at its other endpoints.
+    pub(crate) client: Client,
     counts: Counts,
     _counter: Task,
 }
@@ -41,6 +43,7 @@ impl Changes {
         let counts = Counts::default();
         let counter = count(watcher, below.into(), counts.clone());
         Ok(Changes {
+            client: client.clone(),
             counts,
             _counter: task::spawn("count changes", counter),
         })

@@ -9,12 +9,12 @@ use serde_json::Value;
 
 use super::sheet::Sheet;
 use super::sheet::Unit::{Average, Bytes, Plain, Seconds, Share};
-use crate::commands::endpoint::role;
+use crate::commands::endpoint::{absence, role};
 
 pub(crate) fn members(cluster: &Cluster) -> Sheet {
     let row = |node: &MemberProbe| match &node.status {
         Some(status) => figures(cluster, node, status),
-        None => vec![node.endpoint.clone().into(), "no reply".into()],
+        None => vec![cluster.name_of(node).into(), absence(node).into()],
     };
     let alive = cluster.alive().map(|(node, _)| node);
     let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
@@ -57,17 +57,13 @@ fn figures(cluster: &Cluster, node: &MemberProbe, status: &StatusResponse) -> Ve
         Value::from(seconds)
     };
 
-    let newest = cluster.alive().map(|(_, status)| status.raft_index).max();
-    let behind = newest
-        .unwrap_or_default()
-        .saturating_sub(status.raft_applied_index);
     let days = node.certificate_days().map(|(_, days)| days);
     let version = node.metrics.kv_version().unwrap_or(status.version.clone());
 
     vec![
         cluster.name_of(node).into(),
         role(status).into(),
-        behind.into(),
+        cluster.entries_behind(node).into(),
         writes.map(|(puts, deletes)| puts + deletes).into(),
         rate("etcd_debugging_mvcc_total_put_size_in_bytes"),
         rate("etcd_mvcc_range_total"),
@@ -89,7 +85,7 @@ fn figures(cluster: &Cluster, node: &MemberProbe, status: &StatusResponse) -> Ve
 /// the methods.
 pub(crate) fn clients(cluster: &Cluster) -> Sheet {
     let nodes = || cluster.alive().map(|(node, _)| node);
-    if nodes().any(|node| node.metrics.has_prefix("etcd_") && !node.is_kv()) {
+    if nodes().any(MemberProbe::is_etcd) {
         return methods(cluster);
     }
 

@@ -11,6 +11,7 @@ use std::io::BufRead;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use kv_api::etcdserverpb::Member;
 use kv_client::Config;
 use kv_cmdline::modes::{self, SavedModes};
 use kv_cmdline::terminal::{Colour, Terminal};
@@ -70,10 +71,11 @@ impl Top {
         let fits_screen = matches!(context.format()?, Format::Simple | Format::Table);
         let is_live = fits_screen && terminal.is_some() && context.is_interactive();
         if !is_live {
-            let cluster = Cluster::sample(&logged_in(&config).await).await;
+            let cluster = Cluster::sample(&logged_in(&config).await, &[]).await;
             if changes.is_none() {
                 cluster.require_members()?;
-            } else if cluster.is_behind_proxy() {
+            }
+            if cluster.is_behind_proxy() || cluster.is_split() {
                 kv_cmdline::remark(cluster.summary());
             }
 
@@ -101,11 +103,14 @@ impl Top {
         flags: &str,
     ) -> Result<(), Failure> {
         let mut login = None;
+        let mut cluster = Cluster::default();
         loop {
-            let cluster;
-            (cluster, login) = poll(config, login).await;
-            if changes.is_none() {
-                cluster.require_members()?;
+            (cluster, login) = poll(config, login, &cluster.members).await;
+            match changes {
+                Some(changes) => changes
+                    .client
+                    .set_endpoints(&cluster.usable_endpoints(config)),
+                None => cluster.require_members()?,
             }
 
             // The last column stays free, because the code that clears the rest of a line would erase it.
@@ -154,13 +159,13 @@ fn draw(sheets: &[Sheet], terminal: Option<Terminal>) -> String {
 ///
 /// Also returns the login to reuse in the next poll. Returns no login if a member did not answer, because a member that
 /// restarts forgets the token.
-async fn poll(config: &Config, login: Option<Login>) -> (Cluster, Option<Login>) {
+async fn poll(config: &Config, login: Option<Login>, known: &[Member]) -> (Cluster, Option<Login>) {
     let login = match login.filter(|(_, at)| at.elapsed() < LOGIN_INTERVAL) {
         Some(login) => login,
         None => (logged_in(config).await, Instant::now()),
     };
 
-    let cluster = Cluster::sample(&login.0).await;
+    let cluster = Cluster::sample(&login.0, known).await;
     if cluster.alive().next().is_none() {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -179,6 +184,8 @@ fn summary(cluster: &Cluster, connection_flags: &str) -> String {
         .alarms
         .iter()
         .map(|raised| raised.alarm().as_str_name());
+    let is_full = cluster.alive().any(|(node, _)| node.lacks_disk_space());
+    let alarms = alarms.chain(is_full.then_some("A disk is full"));
     let alarms = Vec::from_iter(BTreeSet::from_iter(alarms)).join(", ");
     if !alarms.is_empty() {
         let alarm = format!("{alarms}: writes are rejected; run `kv doctor{connection_flags}`.");

@@ -1,0 +1,430 @@
+//! Asks each named endpoint, and each member that those list, for its state.
+//!
+//! All tools about members share this: `kv health`, `kv status`, `kv top`, the doctor, the console and `snapshot save`.
+//! No member list is trusted alone. The endpoints may belong to two clusters, each of which lists only itself.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use jiff::Timestamp;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::{AlarmRequest, Member, MemberListRequest, RangeRequest, StatusRequest};
+use kv_client::{Cause, Client, Config, Endpoint, Metrics, Problem, lists_proxies};
+use kv_net::{Address, Target, tls};
+
+use crate::cluster::{Cluster, MemberProbe, Silence, without_scheme};
+
+/// Timeout for a web page, and for each request of the tools that do not wait for `--command-timeout`.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time between two samples of the metrics. Comparing them separates current problems from past problems.
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The start of the reason in `/health` of a member that cannot commit, forward or receive entries.
+const BLOCKED: &str = "BLOCKED:";
+
+/// What each server is asked for. Each variant includes those before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Depth {
+    /// The status and the member list. They need no quorum.
+    #[default]
+    Status,
+    /// The metrics, which tell two clusters with the same ID apart.
+    Metrics,
+    /// A linearizable read, if the server has a leader.
+    Read,
+    /// A read that also waits for an election, the alarms, and `/health`.
+    Health,
+}
+
+/// Which servers are asked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Scope {
+    /// Only the named endpoints.
+    Named,
+    /// Also the members that they list. Those get a short timeout, and no credentials on a loopback address.
+    #[default]
+    Listed,
+    /// Like `Listed`, but the user has asked for all members with `--cluster`. They get the timeout of the endpoints,
+    /// and their credentials if all endpoints are on this machine.
+    Cluster,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Survey<'a> {
+    pub depth: Depth,
+    pub scope: Scope,
+    /// Whether to take a second sample of the metrics, for rates. That takes a second.
+    pub has_rates: bool,
+    /// The members of an earlier survey. They are asked too, so that a tool goes on if its endpoints die.
+    pub known: &'a [Member],
+}
+
+impl Survey<'_> {
+    /// Asks all servers concurrently. A server that does not answer delays no other.
+    pub async fn run(self, config: &Config) -> Cluster {
+        let named = config.endpoints.iter();
+        let asked = BTreeSet::from_iter(named.clone().map(|endpoint| without_scheme(endpoint)));
+        let asked = RefCell::new(asked);
+        let new_urls = |members: &[Member]| {
+            let urls = members.iter().flat_map(|member| &member.client_urls);
+            let urls = urls.filter(|_| self.scope != Scope::Named);
+            let urls = urls.filter(|url| asked.borrow_mut().insert(without_scheme(url)));
+            Vec::from_iter(urls.cloned())
+        };
+
+        let ask_listed = async |url: String| {
+            let (node, client) = self.contact(url, config).await;
+            self.examine(node, client, config).await
+        };
+        let ask_with_listed = async |endpoint: String| {
+            let (node, client) = self.contact(endpoint, config).await;
+            let listed = new_urls(&node.members).into_iter().map(ask_listed);
+            tokio::join!(self.examine(node, client, config), join_all(listed))
+        };
+
+        let first = named.cloned().chain(new_urls(self.known));
+        let found = join_all(first.map(ask_with_listed)).await;
+        let (mut nodes, listed): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+        nodes.extend(listed.into_iter().flatten());
+        self.assemble(nodes)
+    }
+
+    fn assemble(self, mut nodes: Vec<MemberProbe>) -> Cluster {
+        let proxies = nodes.extract_if(.., |node| node.is_proxy).collect();
+
+        let urls = |members: &[Member]| {
+            let urls = members.iter().flat_map(|member| &member.client_urls);
+            Vec::from_iter(urls.map(|url| without_scheme(url)))
+        };
+        let listing = nodes.iter().filter(|node| !node.members.is_empty());
+        let newest = listing.max_by_key(|node| {
+            let status = node.status.as_ref();
+            status.map(|status| (status.raft_term, status.raft_applied_index))
+        });
+        let members = newest.map_or(self.known, |node| &node.members).to_vec();
+
+        let mut advertised = urls(&members);
+        advertised.extend(nodes.iter().flat_map(|node| urls(&node.members)));
+        for node in &mut nodes {
+            node.advertised = advertised.contains(&without_scheme(&node.endpoint));
+        }
+        // A known member may have been removed since.
+        nodes.retain(|node| node.is_named || node.advertised);
+
+        let mut cluster = Cluster {
+            members,
+            nodes,
+            proxies,
+            ..Cluster::default()
+        };
+
+        // Members that only the proxy can reach are not down.
+        if cluster.is_behind_proxy() {
+            cluster.members.clear();
+            cluster.nodes.retain(|node| node.is_named);
+        }
+        cluster
+    }
+
+    /// Returns the configuration that decides about the credentials and the timeout for `endpoint`.
+    fn config_for(self, endpoint: &String, config: &Config) -> Config {
+        match self.scope {
+            _ if config.endpoints.contains(endpoint) => config.clone(),
+            Scope::Cluster if config.is_local() => Config {
+                trusted_urls: vec![endpoint.clone()],
+                ..config.clone()
+            },
+            Scope::Cluster => config.clone(),
+            Scope::Named | Scope::Listed => with_short_timeout(config),
+        }
+    }
+
+    /// Fetches the status and the member list. Returns a client too, if the server answers it.
+    async fn contact(self, endpoint: String, config: &Config) -> (MemberProbe, Option<Client>) {
+        let config = self.config_for(&endpoint, config);
+        let mut node = MemberProbe {
+            is_named: config.endpoints.contains(&endpoint),
+            distrust: config.distrust(&endpoint),
+            endpoint,
+            ..MemberProbe::default()
+        };
+
+        let client = match Client::connect(config.only(&node.endpoint)).await {
+            Ok(client) => client.as_probe(),
+            Err(error) => {
+                node.record_failure(error, None);
+                return (node, None);
+            }
+        };
+
+        let (maintenance, cluster) = (client.maintenance(), client.cluster());
+        let (status, list) = tokio::join!(
+            maintenance.status(StatusRequest {}),
+            cluster.list(MemberListRequest::default())
+        );
+        match status {
+            Ok(status) => node.status = Some(status),
+            Err(error) => node.record_failure(error, client.problem()),
+        }
+        match list {
+            Ok(list) if lists_proxies(&list.members) => node.is_proxy = true,
+            Ok(list) => node.members = list.members,
+            Err(error) => node.list_error = Some(error),
+        }
+
+        // Some versions of etcd show their status only to root, and still serve the reads of other users.
+        let answers = node.status.is_some() || node.refusal() == Some(ApiError::PermissionDenied);
+        (node, answers.then_some(client))
+    }
+
+    /// Fetches what `depth` asks for beyond the status.
+    async fn examine(
+        self,
+        mut node: MemberProbe,
+        client: Option<Client>,
+        config: &Config,
+    ) -> MemberProbe {
+        node.is_hidden = node.refuses() && node.distrust.is_some();
+        let config = self.config_for(&node.endpoint, config);
+        let endpoint = config.only(&node.endpoint).endpoint(&node.endpoint);
+        if node.cause == Some(Cause::Tls(tls::Cause::Closed))
+            && is_peer_port(&endpoint, &config).await
+        {
+            node.cause = Some(Cause::Tls(tls::Cause::OnlyHttp));
+        }
+        if node.silence.is_some() || node.has_tls_error() {
+            // A request for a page would fail too, and the server would log it.
+            return node;
+        }
+
+        let may_be_proxy = node.is_named && !node.is_proxy;
+        let is_proxy = async { may_be_proxy && endpoint.is_proxy().await };
+
+        let checks = async {
+            if let Some(client) = &client {
+                node.try_calls(client, self.depth, &config).await;
+            }
+            if (self.depth == Depth::Health && client.is_some()) || node.is_unexplained() {
+                node.read_health(&endpoint, &config).await;
+            }
+
+            // The metrics need no login.
+            if self.depth >= Depth::Metrics && (!node.is_silent() || node.is_unseen()) {
+                node.measure(&endpoint, self.has_rates).await;
+            }
+        };
+        let (is_proxy, ()) = tokio::join!(is_proxy, checks);
+        node.is_proxy |= is_proxy;
+        node
+    }
+}
+
+impl MemberProbe {
+    /// Records why there is no status. `last` is the last error of the connection, which says more than a timeout.
+    fn record_failure(&mut self, error: kv_client::Error, last: Option<Problem>) {
+        use kv_client::Error::{DeadlineExceeded, Refused};
+        match (&error, last) {
+            (
+                Refused {
+                    rejection: None, ..
+                },
+                _,
+            ) => {
+                self.silence = Some(Silence::Refused);
+                self.problem = Silence::Refused.text().into();
+            }
+            (
+                Refused {
+                    rejection: Some(problem),
+                    ..
+                },
+                _,
+            ) => {
+                self.problem.clone_from(&problem.cause);
+                self.cause = problem.known;
+                self.silence = Some(Silence::Handshake);
+            }
+            (DeadlineExceeded, Some(problem)) => {
+                self.problem = problem.cause;
+                self.cause = problem.known;
+            }
+            (DeadlineExceeded, None) => self.problem = "no answer in time".into(),
+            _ => {
+                self.problem = error.to_string();
+                // A proxy reports its TLS errors in the text of a status.
+                self.cause = error.cause();
+            }
+        }
+        self.error = Some(error);
+    }
+
+    /// Tries a linearizable read, and lists the alarms. That list goes through the log, so it tests writes.
+    async fn try_calls(&mut self, client: &Client, depth: Depth, config: &Config) {
+        let has_leader = self.status.as_ref().is_none_or(|status| status.leader != 0);
+        if depth < Depth::Read || (depth == Depth::Read && !has_leader) {
+            return;
+        }
+
+        let read = read_with_leader(client, config).await;
+        if depth == Depth::Health && read != Err(kv_client::Error::DeadlineExceeded) {
+            let listed = client.maintenance().alarm(AlarmRequest::default()).await;
+            self.alarms = listed.ok().map(|listed| listed.alarms);
+        }
+
+        // These errors say nothing about the health of the server. An old etcd sends its status without a login.
+        use ApiError::{InvalidAuthToken, NotSupportedForLearner, UserEmpty};
+        let is_learner = self.status.as_ref().is_some_and(|status| status.is_learner);
+        match read {
+            Err(error)
+                if is_learner
+                    || matches!(
+                        error.refusal(),
+                        Some(UserEmpty | InvalidAuthToken | NotSupportedForLearner)
+                    ) =>
+            {
+                self.problem = error.to_string();
+            }
+            read => self.read = Some(read.map_err(|error| error.to_string())),
+        }
+    }
+
+    /// Reads `/health`. That page needs no login, which would fail without a quorum.
+    async fn read_health(&mut self, endpoint: &Endpoint, config: &Config) -> Option<()> {
+        let timeout = page_timeout(config);
+        let page = endpoint.http_get("/health?quiet", timeout).await.ok()?;
+        let page: serde_json::Value = serde_json::from_slice(&page.body).ok()?;
+
+        let reason = page["reason"].as_str().unwrap_or_default();
+        let reason = reason.replace(char::is_control, "?");
+        if reason.is_empty() {
+            if self.is_unexplained() && page["health"] == "true" {
+                self.silence = Some(Silence::Healthy);
+                self.problem = format!("{}, although its /health passes", self.problem);
+            }
+            return None;
+        }
+
+        self.blocked = reason
+            .strip_prefix(BLOCKED)
+            .map(|text| text.trim().to_string());
+        if self.status.is_none() {
+            self.problem = format!("its /health reports {reason}");
+        }
+        self.unhealthy = Some(reason);
+        Some(())
+    }
+
+    async fn measure(&mut self, endpoint: &Endpoint, has_rates: bool) {
+        if let Ok(page) = endpoint.http_get("/metrics", REQUEST_TIMEOUT).await {
+            self.metrics = Metrics::parse(&page.text());
+            let date = page.headers.get("date").and_then(|date| date.to_str().ok());
+            self.clock = date.and_then(ahead);
+        }
+
+        if has_rates {
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+            let now = endpoint.metrics(REQUEST_TIMEOUT).await.unwrap_or_default();
+            self.before = std::mem::replace(&mut self.metrics, now);
+            if !self.is_kv() {
+                self.certificate = endpoint.certificate(REQUEST_TIMEOUT).await;
+            }
+
+            // Before 3.6, etcd reports its quota only as a metric.
+            if let Some(status) = self
+                .status
+                .as_mut()
+                .filter(|status| status.db_size_quota == 0)
+            {
+                let quota = self.metrics.get("etcd_server_quota_backend_bytes");
+                status.db_size_quota = quota.unwrap_or_default() as i64;
+            }
+        }
+
+        self.measured_at = Some(Instant::now());
+        // A member reports 0 until it has joined.
+        let incarnation = self.label("kv_cluster_incarnation", "incarnation");
+        self.incarnation = incarnation.filter(|incarnation| incarnation != "0");
+    }
+}
+
+/// Tells the port for members from a port with TLS. Both close a connection of gRPC without TLS.
+async fn is_peer_port(endpoint: &Endpoint, config: &Config) -> bool {
+    let timeout = page_timeout(config);
+    let secure = Target {
+        address: Address::read(&endpoint.text).1,
+        is_secure: true,
+    };
+
+    // Try TLS first, because a port with TLS logs a request without it.
+    let certificate = tokio::time::timeout(timeout, config.dialer.inspect(&secure)).await;
+    if !matches!(certificate, Ok(Err(_))) {
+        return false;
+    }
+    let page = endpoint.http_get("/version", timeout).await;
+    page.is_ok_and(|page| page.status.is_success())
+}
+
+/// Returns the timeout for a page that only explains a failure.
+fn page_timeout(config: &Config) -> Duration {
+    let timeout = with_short_timeout(config).request_timeout;
+    timeout.unwrap_or(REQUEST_TIMEOUT) / 2
+}
+
+/// Returns how many seconds the HTTP `Date` header is ahead of the local clock.
+fn ahead(date: &str) -> Option<i64> {
+    let theirs = jiff::fmt::rfc2822::DateTimeParser::new()
+        .parse_timestamp(date)
+        .ok()?;
+    Some(theirs.as_second() - Timestamp::now().as_second())
+}
+
+/// Returns `config` with a short timeout, and without retries of refused connections.
+pub fn with_short_timeout(config: &Config) -> Config {
+    let limit = config
+        .request_timeout
+        .unwrap_or(REQUEST_TIMEOUT)
+        .min(REQUEST_TIMEOUT);
+    Config {
+        request_timeout: Some(limit),
+        refused_limit: Some(Duration::ZERO),
+        ..config.clone()
+    }
+}
+
+/// Checks that the server answers a linearizable read. "Permission denied" also shows that it works.
+pub async fn probe(client: &Client) -> kv_client::Result<()> {
+    let request = RangeRequest {
+        count_only: true,
+        ..RangeRequest::one("health")
+    };
+    match client.as_probe().kv().range(request).await {
+        Err(error) if !error.is(ApiError::PermissionDenied) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Waits for a leader in the client. A read that waited in the member would cause warnings in its log.
+async fn read_with_leader(client: &Client, config: &Config) -> kv_client::Result<Duration> {
+    let client = client.with_required_leader();
+    let attempts = async {
+        loop {
+            // Each call has its own retries and pauses.
+            match timed_read(&client).await {
+                Err(error) if error.is(ApiError::NoLeader) => {}
+                read => return read,
+            }
+        }
+    };
+    let timeout = config.request_timeout.unwrap_or(REQUEST_TIMEOUT);
+    let read = tokio::time::timeout(timeout, attempts).await;
+    read.unwrap_or(Err(kv_client::Error::DeadlineExceeded))
+}
+
+pub(crate) async fn timed_read(client: &Client) -> kv_client::Result<Duration> {
+    let start = Instant::now();
+    probe(client).await?;
+    Ok(start.elapsed())
+}
