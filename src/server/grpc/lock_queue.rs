@@ -386,9 +386,13 @@ impl Calls for LocalClient {
         let account = self.call.account().clone();
         let (requests, responses) = member.hub.open(self.events.clone(), account).await?;
 
-        let now = member.data.revision();
+        let arrival_revision = member.data.revision();
         requests
-            .create(request, Ok(self.call.who.clone().without_expiry()), now)
+            .create(
+                request,
+                Ok(self.call.who.clone().without_expiry()),
+                arrival_revision,
+            )
             .await?;
         Ok(LocalWatch {
             _requests: requests,

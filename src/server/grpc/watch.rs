@@ -122,7 +122,7 @@ impl Watching {
                     Ok(None) => Ok(()),
                     Err(status) => return self.requests.fail(status),
                 },
-                () = tick(&mut self.ticker) => self.requests.tick().await,
+                () = tick(&mut self.ticker) => self.requests.notify_idle().await,
                 () = self.requests.ended() => return,
             };
             if let Err(status) = sent {
@@ -139,17 +139,17 @@ impl Watching {
                 }
 
                 let prepared = async {
-                    let now = match request.start_revision {
+                    let arrival_revision = match request.start_revision {
                         // Box the future that finds the start revision, so that the future of a stream stays small.
                         0 => Box::pin(self.call.member.data.watch_start(arrival)).await,
                         _ => arrival.revision(),
                     };
-                    (now, self.identify(&request).await)
+                    (arrival_revision, self.identify(&request).await)
                 };
 
                 // This can wait for a leader, or to verify a token. An ended stream must not keep waiting: its call is
                 // no longer charged, so a client could leave any number of such tasks behind.
-                let (now, identified) = tokio::select! {
+                let (arrival_revision, identified) = tokio::select! {
                     biased;
                     () = self.requests.ended() => return Ok(()),
                     prepared = prepared => prepared,
@@ -163,7 +163,7 @@ impl Watching {
                     }
                     Err(error) => return Err(error.into()),
                 };
-                self.requests.create(request, who, now).await
+                self.requests.create(request, who, arrival_revision).await
             }
             Some(RequestUnion::CancelRequest(request)) => {
                 self.requests.cancel(request.watch_id).await

@@ -10,7 +10,7 @@ use kv_streams::watch_frame::Events;
 pub(crate) const EVENTS_PER_STEP: usize = 16_384;
 
 /// Encodes an event with the previous value of its key, if that is available.
-pub(crate) type Previous<'a> = dyn FnMut(&Event) -> Bytes + Send + 'a;
+pub(crate) type EncodeWithPrevious<'a> = dyn FnMut(&Event) -> Bytes + Send + 'a;
 
 /// Events and their encodings, which are built on first use.
 pub(crate) struct Encoded<'a, 'b> {
@@ -18,11 +18,14 @@ pub(crate) struct Encoded<'a, 'b> {
     /// The events, each encoded with the previous value of its key, in the order of `events`. Empty until a watcher
     /// with `prev_kv` needs them.
     with_previous: Vec<Option<Bytes>>,
-    previous: &'a mut Previous<'b>,
+    previous: &'a mut EncodeWithPrevious<'b>,
 }
 
 impl<'a, 'b> Encoded<'a, 'b> {
-    pub(crate) fn new(events: &'a [Arc<Event>], previous: &'a mut Previous<'b>) -> Encoded<'a, 'b> {
+    pub(crate) fn new(
+        events: &'a [Arc<Event>],
+        previous: &'a mut EncodeWithPrevious<'b>,
+    ) -> Encoded<'a, 'b> {
         Encoded {
             events,
             with_previous: Vec::new(),

@@ -1,15 +1,15 @@
 //! The watch hub: one task that sends the changes of the store to all watch streams.
 //!
-//! Apply appends to the history and never waits for the hub. The hub writes to bounded queues and never waits for a
-//! stream. [`core`] decides which watcher receives which events. This file has the task, its reads from the store, and
-//! the handles for streams.
+//! Apply appends to the recent changes, and never waits for the hub. The hub writes to bounded queues, and never
+//! waits for a stream. [`core`] decides which watcher receives which events. This file has the task, its reads from the
+//! store, and the handles for streams. docs/internals/watches.md goes through an example.
 
-mod backlog;
 mod by_key;
 mod core;
 mod encoded;
 mod matching;
 mod previous;
+mod unsynced;
 mod watcher;
 
 use std::pin::{Pin, pin};
@@ -37,7 +37,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use self::core::{Core, MAX_SYNCED_PREVIOUS, before};
-use self::previous::Previous;
+use self::previous::PreviousValues;
 pub(crate) use self::watcher::range;
 
 /// Maximum number of queued requests from all streams to the hub: enough for a burst of new watchers after clients
@@ -64,23 +64,44 @@ const MIN_REVISION_BYTES: usize = 8 << 20;
 const MAX_PREVIOUS_BYTES: usize = 2 << 30;
 
 /// The longest time for which a large change is kept for unsynced watchers.
-pub(crate) const KEPT_TIME: Duration = Duration::from_secs(30);
+pub(crate) const LARGE_CHANGE_TIME: Duration = Duration::from_secs(30);
 
+/// A message from a stream to the hub. `stream` is the ID that [`Hub::open`] has assigned.
 enum Command {
-    Open(Arc<Outbox>, u64, CancellationToken),
-    Create(u64, Box<CreateRequest>),
-    /// Rejects a create request, with a reason and the revision for the header.
-    Refuse(u64, String, i64),
-    Cancel(u64, i64),
-    Progress(u64),
-    Tick(u64),
+    Open {
+        stream: u64,
+        outbox: Arc<Outbox>,
+        ended: CancellationToken,
+    },
+    Create {
+        stream: u64,
+        request: Box<CreateRequest>,
+    },
+    /// Rejects a create request. `revision` is for the header of the response.
+    Refuse {
+        stream: u64,
+        reason: String,
+        revision: i64,
+    },
+    Cancel {
+        stream: u64,
+        watch_id: i64,
+    },
+    /// The client has asked up to which revision the stream is complete.
+    Progress {
+        stream: u64,
+    },
+    /// The stream's timer for progress notifications has fired.
+    NotifyIdle {
+        stream: u64,
+    },
 }
 
 struct CreateRequest {
     request: WatchCreateRequest,
     who: Who,
     /// A watch without a start revision reports the writes after this revision. See [`kv_service::DataService::watch_start`].
-    now: i64,
+    arrival_revision: i64,
     /// The charge for the watch. It also covers the request in the hub's queue.
     charge: Charge,
 }
@@ -108,10 +129,11 @@ pub(crate) struct HubTask {
     slice_bytes: usize,
     /// Until this time, new changes and requests have priority over the next slice of history.
     next_slice: Instant,
-    /// A large change that watchers with `prev_kv` get as their next slice. The history may have evicted it by then.
-    kept: Option<Arc<AppliedChange>>,
-    /// See [`Previous::load_soon`].
-    late: Option<previous::Loading>,
+    /// A large change that watchers with `prev_kv` get as their next slice. The recent changes may no longer have it
+    /// by then.
+    large_change: Option<Arc<AppliedChange>>,
+    /// A load of previous values that has timed out, and still runs. See [`PreviousValues::load_soon`].
+    overdue_load: Option<previous::Loading>,
 }
 
 impl Hub {
@@ -144,8 +166,8 @@ impl Hub {
             auth: node.auth(),
             slice_bytes: SLICE_BYTES,
             next_slice: Instant::now(),
-            kept: None,
-            late: None,
+            large_change: None,
+            overdue_load: None,
         };
 
         let hub = Hub {
@@ -174,7 +196,11 @@ impl Hub {
             ended: ended.clone(),
         };
 
-        let open = Command::Open(outbox.clone(), stream, ended.clone());
+        let open = Command::Open {
+            stream,
+            outbox: outbox.clone(),
+            ended: ended.clone(),
+        };
         let requests = Requests {
             stream,
             outbox,
@@ -203,12 +229,12 @@ impl Requests {
     }
 
     /// Creates a watch for `who`, or sends the reason for its rejection. A watch without a start revision reports all
-    /// writes after revision `now`, even if the hub handles the request late.
+    /// writes after `arrival_revision`, even if the hub handles the request late.
     pub(crate) async fn create(
         &self,
         request: WatchCreateRequest,
         who: Result<Who, ApiError>,
-        now: i64,
+        arrival_revision: i64,
     ) -> Result<(), Status> {
         let admitted = who.and_then(|who| {
             let charge = charge_watch(&self.watches, &request);
@@ -217,33 +243,49 @@ impl Requests {
 
         let command = match admitted {
             // A negative start revision is reported as compacted, even to a user without permission.
-            _ if request.start_revision < 0 => {
-                Command::Refuse(self.stream, ApiError::Compacted.text().into(), now)
-            }
-            Err(error) => Command::Refuse(self.stream, reason(error), now),
+            _ if request.start_revision < 0 => Command::Refuse {
+                stream: self.stream,
+                reason: ApiError::Compacted.text().into(),
+                revision: arrival_revision,
+            },
+            Err(error) => Command::Refuse {
+                stream: self.stream,
+                reason: reason(error),
+                revision: arrival_revision,
+            },
             Ok((who, charge)) => {
-                let asked = CreateRequest {
+                let create = CreateRequest {
                     request,
                     who,
-                    now,
+                    arrival_revision,
                     charge,
                 };
-                Command::Create(self.stream, Box::new(asked))
+                Command::Create {
+                    stream: self.stream,
+                    request: Box::new(create),
+                }
             }
         };
         self.send(command).await
     }
 
     pub(crate) async fn cancel(&self, watch_id: i64) -> Result<(), Status> {
-        self.send(Command::Cancel(self.stream, watch_id)).await
+        let stream = self.stream;
+        self.send(Command::Cancel { stream, watch_id }).await
     }
 
     pub(crate) async fn progress(&self) -> Result<(), Status> {
-        self.send(Command::Progress(self.stream)).await
+        self.send(Command::Progress {
+            stream: self.stream,
+        })
+        .await
     }
 
-    pub(crate) async fn tick(&self) -> Result<(), Status> {
-        self.send(Command::Tick(self.stream)).await
+    pub(crate) async fn notify_idle(&self) -> Result<(), Status> {
+        self.send(Command::NotifyIdle {
+            stream: self.stream,
+        })
+        .await
     }
 
     /// Waits until the outbox has capacity for another response.
@@ -294,7 +336,7 @@ impl HubTask {
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), Fault> {
         let mut stopped = pin!(stop.cancelled());
         loop {
-            let busy = self.step_and_read_back().await?;
+            let busy = self.step_and_send_next_slice().await?;
             if self.wait(busy, stopped.as_mut()).await?.is_some() {
                 return Ok(());
             }
@@ -319,18 +361,18 @@ impl HubTask {
         busy: bool,
         until: Pin<&mut impl Future<Output = T>>,
     ) -> Result<Option<T>, Fault> {
-        self.core.measure();
+        self.core.update_metrics();
         tokio::select! {
             biased;
             done = until => return Ok(Some(done)),
             () = tokio::task::yield_now(), if busy => {}
             Ok(()) = self.auth.changed() => self.recheck_permissions().await,
             () = self.tail.wait(), if !busy && !self.core.is_idle() => {}
-            Some(_) = OptionFuture::from(self.late.as_mut()) => self.late = None,
-            () = self.core.behind.wait(), if !busy => {}
+            Some(_) = OptionFuture::from(self.overdue_load.as_mut()) => self.overdue_load = None,
+            () = self.core.unsynced.wait(), if !busy => {}
             Some(stream) = self.closed.recv(), if !busy => self.core.close(stream).await,
             Some(command) = self.commands.recv(), if !busy => {
-                self.read_history().await?;
+                self.dispatch_new_changes().await?;
                 self.handle(command);
                 self.core.yield_if_due().await;
             }
@@ -340,14 +382,14 @@ impl HubTask {
 
     /// Returns true if more work is waiting. Slices of history get at most half of the time of a busy hub. Otherwise a
     /// client that asks for slow slices would limit the synced watchers to one step for each slice.
-    async fn step_and_read_back(&mut self) -> Result<bool, Fault> {
+    async fn step_and_send_next_slice(&mut self) -> Result<bool, Fault> {
         let busy = self.step().await?;
         let start = Instant::now();
         if busy && start < self.next_slice {
             return Ok(true);
         }
 
-        let has_read = self.read_back().await?;
+        let has_read = self.send_next_slice().await?;
         if has_read {
             self.next_slice = start + 2 * start.elapsed();
         }
@@ -363,7 +405,7 @@ impl HubTask {
         };
         self.core.set_term(self.node.term(), leader);
 
-        let mut busy = self.read_history().await?;
+        let mut busy = self.dispatch_new_changes().await?;
         while let Ok(stream) = self.closed.try_recv() {
             self.core.close(stream).await;
         }
@@ -373,7 +415,7 @@ impl HubTask {
                 break;
             };
             // While more changes wait, they get one batch for each step, so that requests are not starved.
-            busy = busy || self.read_history().await?;
+            busy = busy || self.dispatch_new_changes().await?;
             self.handle(command);
             busy |= handled + 1 == ITEMS_PER_STEP;
             self.core.yield_if_due().await;
@@ -385,23 +427,27 @@ impl HubTask {
         match command {
             // The request to close a stream uses another channel, and may have arrived before this request to open it.
             // Do not open such a stream.
-            Command::Open(_, _, ended) if ended.is_cancelled() => {}
-            Command::Open(outbox, stream, _) => self.core.open(stream, outbox),
-            Command::Create(stream, asked) => self.create(stream, *asked),
-            Command::Refuse(stream, reason, now) => self.core.refuse(stream, &reason, now),
-            Command::Cancel(stream, watch_id) => self.core.cancel(stream, watch_id),
-            Command::Progress(stream) => self.core.progress(stream),
-            Command::Tick(stream) => self.core.tick(stream),
+            Command::Open { ended, .. } if ended.is_cancelled() => {}
+            Command::Open { stream, outbox, .. } => self.core.open(stream, outbox),
+            Command::Create { stream, request } => self.create(stream, *request),
+            Command::Refuse {
+                stream,
+                reason,
+                revision,
+            } => self.core.refuse(stream, &reason, revision),
+            Command::Cancel { stream, watch_id } => self.core.cancel(stream, watch_id),
+            Command::Progress { stream } => self.core.progress(stream),
+            Command::NotifyIdle { stream } => self.core.notify_idle(stream),
         }
     }
 
-    fn create(&mut self, stream: u64, asked: CreateRequest) {
+    fn create(&mut self, stream: u64, create: CreateRequest) {
         let CreateRequest {
             request,
             who,
-            now,
+            arrival_revision,
             charge,
-        } = asked;
+        } = create;
 
         let (compacted, allowed) = self.node.query_local(|machine| {
             let allowed = machine.watch(&who, &range(&request)).map(drop);
@@ -416,12 +462,12 @@ impl HubTask {
                     stream,
                     &request,
                     who,
-                    now,
+                    arrival_revision,
                     charge,
                     &first_change(&self.node),
                 );
             }
-            Err(error) => self.core.refuse(stream, &reason(error), now),
+            Err(error) => self.core.refuse(stream, &reason(error), arrival_revision),
         }
     }
 
@@ -445,13 +491,13 @@ impl HubTask {
     }
 
     /// Dispatches the next applied changes. Returns true if more are waiting.
-    async fn read_history(&mut self) -> Result<bool, Fault> {
+    async fn dispatch_new_changes(&mut self) -> Result<bool, Fault> {
         if self.core.is_idle() {
-            self.jump().await;
+            self.skip_to_newest().await;
             return Ok(false);
         }
         let Ok(changes) = self.tail.read(CHANGES_PER_STEP) else {
-            self.jump().await;
+            self.skip_to_newest().await;
             return Ok(true);
         };
 
@@ -460,11 +506,15 @@ impl HubTask {
             let tip = self.core.tip();
             let events = changes.iter().flat_map(|change| &change.events);
             let events = events.skip_while(move |event| event.revision() <= tip);
-            let wanted = self.core.with_previous(events).await;
-            let loading =
-                Previous::load_soon(self.node.clone(), wanted, self.slice_bytes, &mut self.late);
+            let wanted = self.core.needing_previous(events).await;
+            let loading = PreviousValues::load_soon(
+                self.node.clone(),
+                wanted,
+                self.slice_bytes,
+                &mut self.overdue_load,
+            );
             let Some(previous) = loading.await? else {
-                self.jump().await;
+                self.skip_to_newest().await;
                 return Ok(true);
             };
             self.recheck_if_auth_changed().await;
@@ -482,25 +532,26 @@ impl HubTask {
                 let large = changes
                     .iter()
                     .rfind(|change| change.events.len() > MAX_SYNCED_PREVIOUS);
-                self.kept = large.cloned().or(self.kept.take());
+                self.large_change = large.cloned().or(self.large_change.take());
                 return Ok(changes.len() == CHANGES_PER_STEP);
             }
         }
     }
 
     /// Skips to the newest change without dispatching. Watchers that have missed changes catch up from the store.
-    async fn jump(&mut self) {
+    async fn skip_to_newest(&mut self) {
         let tip = self.tail.skip();
-        self.core.fall_behind(tip).await;
+        self.core.unsync_all(tip).await;
     }
 
     /// Sends one slice of history to unsynced watchers. Returns true if there were any. The other watchers are served
     /// while the slice is read.
-    async fn read_back(&mut self) -> Result<bool, Fault> {
-        let selected = self.core.behind.select();
-        let is_old = |change: &AppliedChange| self.node.clock().uptime() > change.at + KEPT_TIME;
-        self.kept
-            .take_if(|change| self.core.behind.is_empty() || is_old(change));
+    async fn send_next_slice(&mut self) -> Result<bool, Fault> {
+        let selected = self.core.unsynced.select();
+        let is_old =
+            |change: &AppliedChange| self.node.clock().uptime() > change.at + LARGE_CHANGE_TIME;
+        self.large_change
+            .take_if(|change| self.core.unsynced.is_empty() || is_old(change));
 
         let Some((from, outbox)) = selected else {
             return Ok(false);
@@ -541,11 +592,11 @@ impl HubTask {
             Ok(PastEvents::Replaced) => return Ok(()),
         };
 
-        let wanted = self.core.with_previous_behind(&events, next).await;
-        self.core.behind.cost += events.len() + wanted.len();
+        let wanted = self.core.needing_previous_in_slice(&events, next).await;
+        self.core.unsynced.cost += events.len() + wanted.len();
         let node = self.node.clone();
         let memory = memory.min(MAX_PREVIOUS_BYTES);
-        let loading = Previous::load(node, wanted, bytes, memory, Duration::MAX);
+        let loading = PreviousValues::load(node, wanted, bytes, memory, Duration::MAX);
         let previous = self.serve_during(loading).await??;
         self.recheck_if_auth_changed().await;
 
@@ -591,14 +642,14 @@ impl HubTask {
         bytes: usize,
         memory: usize,
     ) -> Result<Result<PastEvents, Fault>, Fault> {
-        if let Some(kept) = &self.kept
-            && (kept.events[0].revision()..=kept.revision).contains(&from)
+        if let Some(change) = &self.large_change
+            && (change.events[0].revision()..=change.revision).contains(&from)
         {
-            let events = &kept.events[before(&kept.events, from).len()..];
-            return Ok(Ok(PastEvents::Events(events.to_vec(), kept.revision + 1)));
+            let events = &change.events[before(&change.events, from).len()..];
+            return Ok(Ok(PastEvents::Events(events.to_vec(), change.revision + 1)));
         }
 
-        let revisions = SLICE_REVISIONS * (1 + self.core.unsynced() / WATCHERS_PER_LENGTH);
+        let revisions = SLICE_REVISIONS * (1 + self.core.unsynced_count() / WATCHERS_PER_LENGTH);
         let read = self
             .tail
             .read_back(from, self.core.tip(), revisions, bytes, memory);

@@ -26,7 +26,7 @@ const SYNCED_LOAD_TIME: Duration = Duration::from_millis(50);
 const SYNCED_LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Events that are encoded together with the previous values of their keys.
-pub(crate) struct Previous {
+pub(crate) struct PreviousValues {
     /// The key is the memory address of the event.
     encoded: HashMap<usize, Bytes, FixedState>,
     /// The first revision that was left out, or `i64::MAX`.
@@ -35,48 +35,49 @@ pub(crate) struct Previous {
     pub(crate) incomplete: Vec<i64>,
 }
 
-pub(crate) type Loading = BoxFuture<'static, Result<Option<Previous>, Fault>>;
+pub(crate) type Loading = BoxFuture<'static, Result<Option<PreviousValues>, Fault>>;
 
 fn address(event: &Event) -> usize {
     std::ptr::from_ref(event).addr()
 }
 
-impl Previous {
-    fn new(events: usize, incomplete: Vec<i64>) -> Previous {
-        Previous {
+impl PreviousValues {
+    fn new(events: usize, incomplete: Vec<i64>) -> PreviousValues {
+        PreviousValues {
             encoded: HashMap::with_capacity_and_hasher(events, FixedState::default()),
             to: i64::MAX,
             incomplete,
         }
     }
 
-    /// Like [`Previous::load`], for the synced watchers, which all wait for it. A load that times out is kept in `late`.
-    /// No other one begins until it ends, because each would take another thread.
+    /// Like [`PreviousValues::load`], for the synced watchers, which all wait for it. A load that times out is kept in
+    /// `overdue_load`. No other one begins until it ends, because each would take another thread.
     pub(crate) async fn load_soon(
         node: Node,
         events: Vec<Arc<Event>>,
         max_bytes: usize,
-        late: &mut Option<Loading>,
-    ) -> Result<Option<Previous>, Fault> {
-        late.take_if(|loading| loading.now_or_never().is_some());
+        overdue_load: &mut Option<Loading>,
+    ) -> Result<Option<PreviousValues>, Fault> {
+        overdue_load.take_if(|loading| loading.now_or_never().is_some());
         let mut revisions = Vec::from_iter(events.iter().map(|event| event.revision()));
         revisions.dedup();
 
-        if late.is_none() && !events.is_empty() {
+        if overdue_load.is_none() && !events.is_empty() {
             let mut loading =
-                Previous::load(node, events, max_bytes, SLICE_BYTES, SYNCED_LOAD_TIME).boxed();
+                PreviousValues::load(node, events, max_bytes, SLICE_BYTES, SYNCED_LOAD_TIME)
+                    .boxed();
             match tokio::time::timeout(SYNCED_LOAD_TIMEOUT, &mut loading).await {
                 Ok(loaded) => return loaded,
-                Err(_) => *late = Some(loading),
+                Err(_) => *overdue_load = Some(loading),
             }
         }
-        Ok(Some(Previous::new(0, revisions)))
+        Ok(Some(PreviousValues::new(0, revisions)))
     }
 
     /// Loads the previous values of whole revisions, until they take `max_bytes`. Never reads the disk on this thread.
     /// Returns `None` if a snapshot has replaced the store meanwhile.
     ///
-    /// A revision cannot be split. If its values exceed `revision_bytes`, it is [incomplete](Previous::incomplete).
+    /// A revision cannot be split. If its values exceed `revision_bytes`, it is [incomplete](PreviousValues::incomplete).
     /// So are all further revisions once it has read from the disk for `max_time`.
     pub(crate) async fn load(
         node: Node,
@@ -84,8 +85,8 @@ impl Previous {
         max_bytes: usize,
         revision_bytes: usize,
         max_time: Duration,
-    ) -> Result<Option<Previous>, Fault> {
-        let previous = Previous::new(events.len(), Vec::new());
+    ) -> Result<Option<PreviousValues>, Fault> {
+        let previous = PreviousValues::new(events.len(), Vec::new());
         if events.is_empty() {
             return Ok(Some(previous));
         }
@@ -140,7 +141,7 @@ struct Loader {
     /// The bytes that were loaded before the current revision, and in total.
     earlier_bytes: usize,
     bytes: usize,
-    previous: Previous,
+    previous: PreviousValues,
 }
 
 impl Loader {
@@ -207,7 +208,7 @@ impl Loader {
         }
     }
 
-    fn finish(self) -> Option<Previous> {
+    fn finish(self) -> Option<PreviousValues> {
         (!self.pin.is_void()).then_some(self.previous)
     }
 }

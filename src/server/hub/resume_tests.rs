@@ -199,7 +199,7 @@ impl World<'_> {
     }
 
     async fn watch(&mut self, stream: usize) {
-        let (now, compacted) = self.bounds();
+        let (newest, compacted) = self.bounds();
         let picked = self.pick();
         let (first, range_end, inner) = match self.random.u8(..10) {
             0..3 => {
@@ -215,12 +215,12 @@ impl World<'_> {
         let changes = Vec::from_iter(self.history.iter().filter(|change| change.key == inner));
         let around = match self.random.u8(..8) {
             0 => compacted,
-            1 => now,
+            1 => newest,
             2..5 => self
                 .random
                 .choice(changes)
                 .map_or(1, |change| change.revision),
-            _ => self.random.i64(compacted..=now),
+            _ => self.random.i64(compacted..=newest),
         };
         let request = WatchCreateRequest {
             key: key(first),
@@ -256,10 +256,10 @@ impl World<'_> {
     }
 
     async fn create(&mut self, stream: usize, request: WatchCreateRequest) {
-        let (now, compacted) = self.bounds();
+        let (newest, compacted) = self.bounds();
         let (requests, _, watches) = &mut self.streams[stream];
         requests
-            .create(request.clone(), Ok(Who::Anonymous), now)
+            .create(request.clone(), Ok(Who::Anonymous), newest)
             .await
             .expect("a hub");
         watches.push(Watch {
@@ -322,9 +322,9 @@ impl World<'_> {
             }
             40..55 => self.watch(stream).await,
             55..60 => self.streams[stream].0.progress().await.expect("a hub"),
-            60..62 => self.streams[stream].0.tick().await.expect("a hub"),
+            60..62 => self.streams[stream].0.notify_idle().await.expect("a hub"),
             62..72 => drop(self.task.step().await.expect("readable")),
-            72..88 => drop(self.task.read_back().await.expect("readable")),
+            72..88 => drop(self.task.send_next_slice().await.expect("readable")),
             _ => drop(self.read(stream).await),
         }
     }
@@ -333,7 +333,11 @@ impl World<'_> {
     async fn settle(&mut self) {
         let mut is_busy = true;
         while is_busy {
-            is_busy = self.task.step_and_read_back().await.expect("readable");
+            is_busy = self
+                .task
+                .step_and_send_next_slice()
+                .await
+                .expect("readable");
             for stream in 0..STREAMS {
                 is_busy |= !self.read(stream).await.is_empty();
             }
@@ -392,7 +396,7 @@ async fn compare(seed: u64, member: &DataService, leader: &DataService) {
 
         if world.writers.len() == 1 {
             let install = async { install_snapshot(leader, member) };
-            let (read, ()) = tokio::join!(world.task.read_back(), install);
+            let (read, ()) = tokio::join!(world.task.send_next_slice(), install);
             read.expect("readable");
         } else if world.random.bool() {
             world.settle().await;

@@ -53,8 +53,8 @@ async fn a_new_watch_receives_no_earlier_write() {
         assert!(join_all(puts).await.iter().all(Result::is_ok));
 
         let (late, stream) = hub.open(None, Arc::default()).await.expect("a hub");
-        let now = node.query_local(|machine| machine.store.revision());
-        let created = late.create(request, Ok(Who::Anonymous), now).await;
+        let newest = node.query_local(|machine| machine.store.revision());
+        let created = late.create(request, Ok(Who::Anonymous), newest).await;
         created.expect("a hub");
         while task.step().await.expect("the store is readable") {}
         let count = frames(&stream).len();
@@ -70,20 +70,20 @@ async fn a_new_watch_reports_writes_from_before_its_creation() {
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         for is_compacted in [false, true] {
             let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
-            let now = node.query_local(|machine| machine.store.revision());
-            let created = watch.create(in_full(0), Ok(Who::Anonymous), now).await;
+            let newest = node.query_local(|machine| machine.store.revision());
+            let created = watch.create(in_full(0), Ok(Who::Anonymous), newest).await;
             created.expect("a hub");
             put_names(node, 3).await;
             if is_compacted {
                 let compaction = Command::Compaction(CompactionRequest {
-                    revision: now + 3,
+                    revision: newest + 3,
                     ..CompactionRequest::default()
                 });
                 let compacted = node.propose(compaction, Caller::default()).await;
                 compacted.expect("compacted");
             }
             while task.step().await.expect("the store is readable") {}
-            while task.read_back().await.expect("the store is readable") {}
+            while task.send_next_slice().await.expect("the store is readable") {}
             assert_eq!(frames(&stream).len(), 2, "compacted: {is_compacted}");
             put_names(node, 1).await;
             while task.step().await.expect("the store is readable") {}
@@ -208,7 +208,7 @@ async fn damaged_revision_cancels_only_watchers_that_need_it() {
         }
         while task.step().await.expect("the store is readable") {}
         while task
-            .read_back()
+            .send_next_slice()
             .await
             .expect("a damaged record does not stop the hub")
         {}
@@ -246,7 +246,7 @@ async fn a_large_deletion_has_all_previous_values() {
         let created = late.create(in_full(2), Ok(Who::Anonymous), 1).await;
         created.expect("a hub");
         while task.step().await.expect("the store is readable") {}
-        while task.read_back().await.expect("the store is readable") {}
+        while task.send_next_slice().await.expect("the store is readable") {}
         assert_eq!(deletions_received(&behind), KEYS);
     })
     .await;
@@ -313,7 +313,7 @@ async fn a_blocked_engine_does_not_block_the_hub() {
         while task.step().await.expect("the store is readable") {}
         held.reads.store(false, Ordering::SeqCst);
         assert_eq!(deletions_received(&stream), 0);
-        while task.read_back().await.expect("the store is readable") {}
+        while task.send_next_slice().await.expect("the store is readable") {}
         assert_eq!(deletions_received(&stream), 3);
     })
     .await;
@@ -334,12 +334,12 @@ async fn previous_values_are_loaded_in_slices() {
             });
             node.propose(put, Caller::default()).await.expect("stored");
         }
-        let now = node.query_local(|machine| machine.store.revision());
+        let newest = node.query_local(|machine| machine.store.revision());
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         task.slice_bytes = SMALL_SLICE_BYTES;
         let watch = async |task: &mut HubTask| {
             let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
-            let created = watch.create(in_full(now + 1), Ok(Who::Anonymous), now);
+            let created = watch.create(in_full(newest + 1), Ok(Who::Anonymous), newest);
             created.await.expect("a hub");
             while task.step().await.expect("the store is readable") {}
             stream
@@ -368,11 +368,11 @@ async fn previous_values_are_loaded_in_slices() {
         let unsynced = watch(&mut task).await;
         assert_eq!(previous_values(&synced), [1; KEYS]);
         for _ in 0..KEYS / PER_SLICE {
-            assert!(task.read_back().await.expect("the store is readable"));
+            assert!(task.send_next_slice().await.expect("the store is readable"));
             assert_eq!(previous_values(&unsynced), [PER_SLICE]);
             task.step().await.expect("the store is readable");
         }
-        assert!(!task.read_back().await.expect("the store is readable"));
+        assert!(!task.send_next_slice().await.expect("the store is readable"));
     })
     .await;
 }
@@ -401,18 +401,18 @@ async fn catching_up_advances_through_one_expiry_of_many_leases() {
                 .generations
                 .extend(node.query_local(|machine| machine.lessor.generation(LeaseId(id))));
         }
-        let now = node.query_local(|machine| machine.store.revision());
+        let newest = node.query_local(|machine| machine.store.revision());
         let expired = node.propose_in(node.term(), Command::LeaseExpire(expiry));
         expired.await.expect("applied");
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         task.slice_bytes = SMALL_SLICE_BYTES;
         let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
-        let created = watch.create(in_full(now + 1), Ok(Who::Anonymous), now);
+        let created = watch.create(in_full(newest + 1), Ok(Who::Anonymous), newest);
         created.await.expect("a hub");
         let mut events = 0;
         while task.step().await.expect("the store is readable") {}
         while events < LEASES as usize {
-            assert!(task.read_back().await.expect("the store is readable"));
+            assert!(task.send_next_slice().await.expect("the store is readable"));
             // This panics if the slice has sent nothing.
             events += responses(&stream)
                 .map(|response| response.events.len())
@@ -457,7 +457,7 @@ async fn new_changes_have_priority_after_a_slow_slice() {
         put_names(node, CHANGES_PER_STEP + 1).await;
         task.next_slice += Duration::from_secs(3600);
         for has_history in [false, true] {
-            let busy = task.step_and_read_back().await;
+            let busy = task.step_and_send_next_slice().await;
             assert!(busy.expect("the store is readable"));
             assert_eq!(
                 responses(&stream).any(|response| !response.events.is_empty()),
@@ -478,7 +478,8 @@ async fn previous_values_of_one_revision_are_bounded() {
         delete_names(node).await;
         let events = tail.read(1).expect("a short history")[0].events.clone();
         for (time, is_first_loaded) in [(Duration::MAX, true), (Duration::ZERO, false)] {
-            let loading = Previous::load(node.node().clone(), events.clone(), SLICE_BYTES, 1, time);
+            let loading =
+                PreviousValues::load(node.node().clone(), events.clone(), SLICE_BYTES, 1, time);
             let previous = loading.await.expect("readable").expect("no snapshot");
             let has_value: Vec<bool> = events
                 .iter()
@@ -500,21 +501,21 @@ async fn an_exhausted_budget_delays_only_large_responses_from_history() {
         }
         delete_names(node).await;
         put_names(node, 1).await;
-        let now = node.query_local(|machine| machine.store.revision());
+        let newest = node.query_local(|machine| machine.store.revision());
         let [slow, client] = accounts(100 << 20);
         let mut unread = slow.charge(Kind::Events);
         unread.set(200 << 20);
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         let mut streams = Vec::new();
-        for start_revision in [now - 1, now] {
+        for start_revision in [newest - 1, newest] {
             let opened = hub.open(Some(client.clone()), client.clone()).await;
             let (watch, stream) = opened.expect("a hub");
-            let created = watch.create(in_full(start_revision), Ok(Who::Anonymous), now);
+            let created = watch.create(in_full(start_revision), Ok(Who::Anonymous), newest);
             created.await.expect("a hub");
             streams.push(stream);
         }
         while task.step().await.expect("the store is readable") {}
-        while task.read_back().await.expect("the store is readable") {}
+        while task.send_next_slice().await.expect("the store is readable") {}
         let has_previous = |stream: &Responses| -> Vec<bool> {
             let events = responses(stream).flat_map(|response| response.events);
             events.map(|event| event.prev_kv.is_some()).collect()
@@ -525,7 +526,7 @@ async fn an_exhausted_budget_delays_only_large_responses_from_history() {
         drop(unread);
         let mut context = Context::from_waker(Waker::noop());
         assert!(streams[0].poll(&mut context, 0).is_pending());
-        assert!(task.read_back().await.expect("the store is readable"));
+        assert!(task.send_next_slice().await.expect("the store is readable"));
         assert_eq!(has_previous(&streams[0])[..2], [true, true]);
     })
     .await;
@@ -538,18 +539,18 @@ async fn a_large_deletion_is_kept_until_its_previous_values_are_sent() {
         put_names(node, KEYS).await;
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
-        let now = node.query_local(|machine| machine.store.revision());
+        let newest = node.query_local(|machine| machine.store.revision());
         watch
-            .create(in_full(0), Ok(Who::Anonymous), now)
+            .create(in_full(0), Ok(Who::Anonymous), newest)
             .await
             .expect("a hub");
         task.step().await.expect("the store is readable");
         delete_names(node).await;
         while task.step().await.expect("the store is readable") {}
-        assert!(task.kept.is_some());
-        assert!(task.read_back().await.expect("the store is readable"));
-        assert!(!task.read_back().await.expect("the store is readable"));
-        assert!(task.kept.is_none());
+        assert!(task.large_change.is_some());
+        assert!(task.send_next_slice().await.expect("the store is readable"));
+        assert!(!task.send_next_slice().await.expect("the store is readable"));
+        assert!(task.large_change.is_none());
         assert_eq!(deletions_received(&stream), KEYS);
     })
     .await;
@@ -564,14 +565,14 @@ async fn large_previous_values_are_loaded_as_history() {
         }
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
-        let now = node.query_local(|machine| machine.store.revision());
-        let created = watch.create(in_full(0), Ok(Who::Anonymous), now).await;
+        let newest = node.query_local(|machine| machine.store.revision());
+        let created = watch.create(in_full(0), Ok(Who::Anonymous), newest).await;
         created.expect("a hub");
         task.step().await.expect("the store is readable");
         delete_names(node).await;
         while task.step().await.expect("the store is readable") {}
         assert_eq!(deletions_received(&stream), 0);
-        while task.read_back().await.expect("the store is readable") {}
+        while task.send_next_slice().await.expect("the store is readable") {}
         let events = responses(&stream).flat_map(|response| response.events);
         assert_eq!(events.filter(|event| event.prev_kv.is_some()).count(), KEYS);
     })
@@ -600,10 +601,10 @@ async fn quiet_watch_reads_only_the_history_with_its_events() {
             task.step().await.expect("the store is readable");
 
             let mut slices = 0;
-            while task.read_back().await.expect("the store is readable") {
+            while task.send_next_slice().await.expect("the store is readable") {
                 slices += 1;
             }
-            assert_eq!(task.core.unsynced(), 0);
+            assert_eq!(task.core.unsynced_count(), 0);
             slices
         };
         assert_eq!(slices_from(last_change + 1).await, 0);

@@ -6,8 +6,10 @@
 //!
 //! Watchers that are over a slice apart would advance at the same speed, and each would read the history on its own.
 //! So a *sweep* goes through the streams in the order of their revisions, with slices that no client pays for. The
-//! streams that it reaches continue together, and the history is read a few times, however many need it. The sweep
-//! gets at most every second slice, and as much work as the paid slices that passed over a stream.
+//! streams that it reaches continue together, and the history is read a few times, however many need it.
+//!
+//! Two limits keep the sweep from starving the clients that pay. It never gets two slices in a row. And it must earn
+//! its work: whenever a paid slice starts ahead of a waiting stream, the sweep may do as much work as that slice took.
 //!
 //! A stream is parked while its outbox is not [ready](Outbox::is_ready). Each stream in `queues` is either parked, or
 //! selected, or in `order` once.
@@ -23,7 +25,7 @@ use tokio::time::Instant;
 
 use super::watcher::Watcher;
 
-pub(crate) struct Backlog {
+pub(crate) struct UnsyncedWatchers {
     queues: HashMap<u64, Queue>,
     /// The streams that wait for a slice, and since when.
     order: FairQueue<(u64, Instant)>,
@@ -31,8 +33,8 @@ pub(crate) struct Backlog {
     ready: BTreeSet<(i64, u64)>,
     /// The first revision of the current slice, and the stream that pays for it.
     selected: (i64, u64),
-    /// The work that is due to the sweep.
-    credit: isize,
+    /// The work that the sweep has earned and not done yet, in the unit of `cost`.
+    sweep_credit: isize,
     /// The first revision of the sweep's last slice.
     swept: i64,
     /// The work for the current slice, in events and watchers.
@@ -70,15 +72,15 @@ impl Wake for Resume {
 const NO_STREAM: u64 = 0;
 const NONE_SELECTED: (i64, u64) = (0, NO_STREAM);
 
-impl Default for Backlog {
-    fn default() -> Backlog {
+impl Default for UnsyncedWatchers {
+    fn default() -> UnsyncedWatchers {
         let (resume, resumed) = mpsc::unbounded_channel();
-        Backlog {
+        UnsyncedWatchers {
             queues: HashMap::new(),
             order: FairQueue::new(),
             ready: BTreeSet::new(),
             selected: NONE_SELECTED,
-            credit: 0,
+            sweep_credit: 0,
             swept: 0,
             cost: 0,
             resume,
@@ -87,7 +89,7 @@ impl Default for Backlog {
     }
 }
 
-impl Backlog {
+impl UnsyncedWatchers {
     /// Adds an unsynced watcher. Returns false if it is already queued.
     pub(crate) fn insert(&mut self, id: usize, watcher: &Watcher) -> bool {
         let stream = watcher.stream;
@@ -141,9 +143,9 @@ impl Backlog {
         let cost = std::mem::take(&mut self.cost);
         let was_unpaid = from > 0 && served == NO_STREAM;
         if was_unpaid {
-            self.credit -= cost.max(1) as isize;
+            self.sweep_credit -= cost.max(1) as isize;
         } else if self.ready.first().is_some_and(|(next, _)| *next < from) {
-            self.credit += cost as isize;
+            self.sweep_credit += cost as isize;
         }
 
         self.enqueue(served, cost);
@@ -151,7 +153,7 @@ impl Backlog {
             self.enqueue(stream, 0);
         }
 
-        if self.credit > 0
+        if self.sweep_credit > 0
             && !was_unpaid
             && let Some((from, outbox)) = self.next_of_sweep()
         {

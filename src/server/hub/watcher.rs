@@ -20,12 +20,12 @@ use kv_streams::watch_frame::{Events, Frame};
 pub(crate) enum State {
     /// The watcher is synced: it is in `Core::matching`, and receives each new change.
     Synced,
-    /// The watcher has missed a revision that was already dispatched. It waits in `Core::behind` for history.
+    /// The watcher has missed a revision that was already dispatched. It waits in `Core::unsynced` for history.
     Unsynced,
-    /// The watcher is unsynced, and has left `Core::behind` to get the current slice of history.
+    /// The watcher is unsynced, and has left `Core::unsynced` to get the current slice of history.
     Served,
     /// The watcher was cancelled because its next revision was compacted. It is not in `Core::matching` or
-    /// `Core::behind`.
+    /// `Core::unsynced`.
     Dead,
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct Watcher {
     fragment: bool,
     pub(crate) progress: bool,
     /// True if the watcher has received events since the last tick of the progress timer.
-    pub(crate) busy: bool,
+    pub(crate) had_events: bool,
     _charge: Charge,
 }
 
@@ -70,7 +70,7 @@ impl Watcher {
         watch_id: i64,
         request: &WatchCreateRequest,
         who: Option<Arc<Who>>,
-        now: i64,
+        arrival_revision: i64,
         charge: Charge,
     ) -> Watcher {
         let filters = |kind: FilterType| request.filters.contains(&(kind as i32));
@@ -80,9 +80,9 @@ impl Watcher {
             watch_id,
             range: range(request),
             who,
-            start: request.start_revision.max(now),
+            start: request.start_revision.max(arrival_revision),
             next: match request.start_revision {
-                0 => now + 1,
+                0 => arrival_revision + 1,
                 start => start,
             },
             needs_search: true,
@@ -92,7 +92,7 @@ impl Watcher {
             prev_kv: request.prev_kv,
             fragment: request.fragment,
             progress: request.progress_notify,
-            busy: false,
+            had_events: false,
             _charge: charge,
         }
     }
@@ -111,7 +111,7 @@ impl Watcher {
     }
 
     pub(crate) fn deliver(&mut self, header: &Bytes, events: Events, limit: usize) {
-        self.busy = true;
+        self.had_events = true;
         metrics::EVENTS.inc_by(events.as_slice().len() as u64);
         let whole = Frame::events(header.clone(), self.watch_id, events);
         self.outbox

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::version;
-use crate::hub::KEPT_TIME;
+use crate::hub::LARGE_CHANGE_TIME;
 use crate::member::Member;
 
 /// How often open files are counted, as in etcd.
@@ -26,7 +26,7 @@ const FILES_INTERVAL: Duration = Duration::from_secs(600);
 /// The least time between two attempts to publish this member's attributes. Clients are not served until then.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 /// While the memory is full, the events of a large deletion are kept for watchers only this long.
-const KEPT_TIME_IF_FULL: Duration = Duration::from_secs(2);
+const LARGE_CHANGE_TIME_IF_FULL: Duration = Duration::from_secs(2);
 /// Publishes this member's name and client URLs through Raft, once the cluster has a version. Retries until it
 /// succeeds, so it does not return without a quorum.
 pub(crate) async fn publish(member: &Member) {
@@ -125,9 +125,9 @@ pub(crate) async fn watch_memory(node: Node, stop: CancellationToken) {
     let limit_cache = |percent| node.machine_mut().store.limit_cache(percent);
     let unflushed = || {
         let kept = if kv_overload::BUDGET.is_full() {
-            KEPT_TIME_IF_FULL
+            LARGE_CHANGE_TIME_IF_FULL
         } else {
-            KEPT_TIME
+            LARGE_CHANGE_TIME
         };
         node.evict_idle_history(Uptime(node.clock().uptime().0.saturating_sub(kept)));
 
