@@ -1,7 +1,7 @@
-//! Reads changes for watchers: from the in-memory history if it reaches back far enough, else from the store.
+//! Reads changes for watchers: from the recent changes if they reach back far enough, else from the store.
 //!
-//! Each reader follows the history at its own speed. A reader that falls behind skips to the newest revision, and reads
-//! the gap from the store. So no change is missed, and applying never waits for a reader.
+//! Each reader follows the recent changes at its own speed. A reader that falls behind skips to the newest revision,
+//! and reads the gap from the store. So no change is missed, and applying never waits for a reader.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ impl Tail {
         self.revision
     }
 
-    /// Returns once there are unread changes, or this reader has fallen behind the history.
+    /// Returns once there are unread changes, or this reader has fallen behind the recent changes.
     pub fn wait(&self) -> impl Future<Output = ()> + Send + use<'_> {
         self.state.recent_changes.wait(self.revision)
     }
@@ -73,7 +73,7 @@ impl Tail {
             (machine.store.past(from, upto), machine.store.compacted())
         };
 
-        // Try the in-memory history first, even for compacted revisions. The exception is the compaction revision
+        // Try the recent changes first, even for compacted revisions. The exception is the compaction revision
         // itself, which is read from the store. The store keeps all changes of that revision, including deletions.
         let recent = (from != compacted).then(|| self.recent(from, upto, revisions, bytes));
         let tables = self.state.tables.clone();
@@ -100,9 +100,9 @@ impl Tail {
         }
     }
 
-    /// Reads revisions `from..=upto` from the in-memory history, with the same limits as [`Tail::read_back`]. Watchers
+    /// Reads revisions `from..=upto` from the recent changes, with the same limits as [`Tail::read_back`]. Watchers
     /// share these events, so each is encoded only once. Returns the events and the next revision to read, or `None` if
-    /// the history does not contain revision `from`.
+    /// they do not contain revision `from`.
     fn recent(
         &self,
         from: i64,

@@ -5,7 +5,7 @@
 //! applied once it is queued. That is safe, because it purges only entries that a snapshot covers.
 //!
 //! Entries are applied in *runs*: several entries under one acquisition of the write lock. The changes of a run are
-//! visible, and in the history, before responses are sent. Watchers are notified last.
+//! visible, and among the recent changes, before responses are sent. Watchers are notified last.
 //!
 //! Nothing is read from disk under this lock. If an entry depends on stored values that are not in memory, the run ends
 //! before that entry. The next run begins when the values are loaded.
@@ -22,7 +22,7 @@ use std::{io, mem};
 use futures_util::{Stream, TryStreamExt};
 use kv_api::error::Error;
 use kv_base::Fault;
-use kv_base::tables::Batch as Writes;
+use kv_base::tables::Batch;
 use kv_metrics as metrics;
 use kv_runtime::blocking::{blocking, discard};
 use kv_runtime::clock::Clock;
@@ -46,7 +46,9 @@ use super::waiters::{Waiter, Waiters};
 use super::{Applied, State, snapshot};
 use crate::fatal::Fatal;
 use crate::identity::Identity;
-use crate::log::entry::{Batch, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
+use crate::log::entry::{
+    Entry, LogId, ProposalBatch, Snapshot, SnapshotMeta, StoredMembership, Types,
+};
 use crate::log::{Log, entry};
 
 /// Applies entries to the state, and sends the results to their waiters.
@@ -58,26 +60,26 @@ pub(crate) struct Applier {
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) clock: Arc<dyn Clock>,
     /// Gets a message for each proposal that exceeds the quota, with the response to send once the alarm is raised.
-    pub(crate) out_of_space: mpsc::UnboundedSender<Option<Answer>>,
+    pub(crate) out_of_space: mpsc::UnboundedSender<Option<PendingReply>>,
     /// A warning is logged for entries that take longer than this to apply.
     pub(crate) warn_apply: Duration,
     pub(crate) fatal: Fatal,
 }
 
 /// Receives a message each time that an applied proposal finds this member over its quota.
-pub type OverQuota = mpsc::UnboundedReceiver<Option<Answer>>;
+pub type OverQuota = mpsc::UnboundedReceiver<Option<PendingReply>>;
 
 /// The waiter of a proposal, and the result to send to it.
-pub(crate) type Answer = (Waiter, Result<Unfilled, Error>);
+pub(crate) type PendingReply = (Waiter, Result<Unfilled, Error>);
 
 /// The work that remains after entries were applied and the store's lock was released.
 #[derive(Default)]
-struct Outcome {
+struct RunResults {
     /// Set if a recovery has skipped revisions before `changes`. Watchers must not read across that gap.
     gap: Option<AppliedChange>,
     changes: Vec<AppliedChange>,
-    answers: Vec<Answer>,
-    out_of_space: Vec<Option<Answer>>,
+    answers: Vec<PendingReply>,
+    out_of_space: Vec<Option<PendingReply>>,
     /// True if at least one entry was applied.
     applied: bool,
 }
@@ -185,7 +187,7 @@ impl Applier {
         mut values: Option<Values>,
     ) -> Result<Option<Pause>, Fault> {
         let state = &*self.state;
-        let mut outcome = Outcome::default();
+        let mut results = RunResults::default();
         let mut pause = None;
         let start = self.clock.uptime();
 
@@ -195,11 +197,11 @@ impl Applier {
         {
             let mut machine = state.machine.write();
             while let Some(entry) = items.front() {
-                if outcome.applied && self.clock.uptime().saturating_sub(start) > MAX_RUN_TIME {
+                if results.applied && self.clock.uptime().saturating_sub(start) > MAX_RUN_TIME {
                     pause = Some(Pause::Yield);
                     break;
                 }
-                pause = self.apply_entry(&mut machine, entry, values.take(), &mut outcome)?;
+                pause = self.apply_entry(&mut machine, entry, values.take(), &mut results)?;
                 if pause.is_some() {
                     break;
                 }
@@ -215,9 +217,9 @@ impl Applier {
                 "a run leaves entries unapplied if and only if it pauses"
             );
 
-            changed = !outcome.changes.is_empty();
+            changed = !results.changes.is_empty();
             assert!(
-                outcome.applied || !changed,
+                results.applied || !changed,
                 "a run with changes publishes them"
             );
 
@@ -225,19 +227,19 @@ impl Applier {
             // makes `take_lost` propose again every proposal that still has a waiter from an earlier term, which would
             // apply these proposals twice.
             let push = |recent_changes: &RecentChanges| {
-                if let Some(gap) = outcome.gap {
+                if let Some(gap) = results.gap {
                     recent_changes.restart(gap);
                 }
-                recent_changes.push(outcome.changes)
+                recent_changes.push(results.changes)
             };
-            _evicted = outcome.applied.then(|| self.publish(&machine, push));
+            _evicted = results.applied.then(|| self.publish(&machine, push));
         }
 
-        for (waiter, result) in outcome.answers {
+        for (waiter, result) in results.answers {
             // Ignore a send error: the caller may have cancelled the request.
             waiter.send(result).ok();
         }
-        for answer in outcome.out_of_space {
+        for answer in results.out_of_space {
             // Ignore a send error: the receiver is dropped when the node stops.
             self.out_of_space.send(answer).ok();
         }
@@ -286,7 +288,7 @@ impl Applier {
         machine: &mut Machine,
         entry: &Entry,
         values: Option<Values>,
-        outcome: &mut Outcome,
+        results: &mut RunResults,
     ) -> Result<Option<Pause>, Fault> {
         if !self.state.tables.has_capacity() {
             return Ok(Some(Pause::Full));
@@ -306,7 +308,7 @@ impl Applier {
                 if let Some(values) = values.take_if(|values| values.missing() > 0) {
                     return Ok(Some(Pause::Load(Box::new(values))));
                 }
-                self.apply_batch(machine, context, batch, values, outcome)?
+                self.apply_batch(machine, context, batch, values, results)?
             }
             (None, membership) => {
                 let before = membership.as_ref().map(|_| machine.cluster.clone());
@@ -318,8 +320,8 @@ impl Applier {
                     payload.revision,
                 );
                 if payload.revision != 0 {
-                    outcome.changes.clear();
-                    outcome.gap = Some(AppliedChange {
+                    results.changes.clear();
+                    results.gap = Some(AppliedChange {
                         index: context.index,
                         revision: machine.store.revision(),
                         at: context.now,
@@ -340,7 +342,7 @@ impl Applier {
         };
 
         self.state.tables.write(writes, context.index);
-        outcome.applied = true;
+        results.applied = true;
         Ok(None)
     }
 
@@ -348,10 +350,10 @@ impl Applier {
         &self,
         machine: &mut Machine,
         context: Context,
-        batch: &Batch,
+        batch: &ProposalBatch,
         values: Option<Values>,
-        outcome: &mut Outcome,
-    ) -> Result<Writes, Fault> {
+        results: &mut RunResults,
+    ) -> Result<Batch, Fault> {
         let proposals = batch.proposals();
         let start = self.clock.uptime();
         let effect = machine.apply(context, proposals, values)?;
@@ -367,7 +369,7 @@ impl Applier {
             let ranges = result.ranges;
             let reply = result.reply.map(|reply| Unfilled { reply, ranges });
             if !result.events.is_empty() {
-                outcome.changes.push(AppliedChange {
+                results.changes.push(AppliedChange {
                     index: context.index,
                     revision: result.revision,
                     at: context.now,
@@ -376,11 +378,11 @@ impl Applier {
             }
 
             match (waiter, result.out_of_space) {
-                (Some(waiter), false) => outcome.answers.push((waiter, reply)),
+                (Some(waiter), false) => results.answers.push((waiter, reply)),
                 (None, false) => {}
                 (waiter, true) => {
                     let answer = waiter.map(|waiter| (waiter, reply));
-                    outcome.out_of_space.push(answer);
+                    results.out_of_space.push(answer);
                 }
             }
         }
@@ -437,7 +439,7 @@ impl Applier {
         }
     }
 
-    fn record_duration(&self, batch: &Batch, took: Duration) {
+    fn record_duration(&self, batch: &ProposalBatch, took: Duration) {
         let first = batch.proposals().first();
         let command = first.and_then(|proposal| proposal.request.as_ref()?.command.as_ref());
         let op = command.map_or("None", operation);

@@ -111,7 +111,7 @@ struct Schedule {
 
 /// The background task that writes checkpoints.
 pub(crate) struct Checkpointer {
-    pub(crate) place: CheckpointConfig,
+    pub(crate) config: CheckpointConfig,
     pub(crate) state: Arc<State>,
     pub(crate) installer: Arc<Installer>,
     pub(crate) fatal: Fatal,
@@ -144,7 +144,7 @@ impl Checkpointer {
 
     /// Writes a checkpoint if one is due. Blocks.
     fn check(&self, mut schedule: Schedule) -> Result<Schedule, Fault> {
-        self.installer.follow_log()?;
+        self.installer.end_install_if_log_caught_up()?;
         let is_due = {
             let store = &self.machine().read().store;
             let is_idle =
@@ -179,7 +179,7 @@ impl Checkpointer {
 
     fn is_outdated(&self, store: &Store, all_per_new: u64) -> bool {
         let new = store.records_since_checkpoint();
-        new >= self.place.min_records && new * all_per_new >= store.records()
+        new >= self.config.min_records && new * all_per_new >= store.records()
     }
 
     fn machine(&self) -> &StoreLock {
@@ -195,7 +195,7 @@ impl Checkpointer {
 
         // The disk may be full, so a compaction must not wait any longer.
         if self.machine().read().store.waits_for_checkpoint() {
-            match checkpoint::discard(&*self.place.disk, &self.place.dir) {
+            match checkpoint::discard(&*self.config.disk, &self.config.dir) {
                 Ok(()) => self.machine().write().store.checkpoint_discarded(),
                 Err(fault) => warn!(error = %fault, "cannot delete the index checkpoint"),
             }
@@ -216,7 +216,7 @@ impl Checkpointer {
             return Ok(());
         };
 
-        let CheckpointConfig { disk, dir, .. } = &self.place;
+        let CheckpointConfig { disk, dir, .. } = &self.config;
         let mut writer = Writer::create(disk.clone(), dir)?;
         let is_whole = self.fill(&mut writer, &mut checkpoint, owner, is_serving);
         if !matches!(is_whole, Ok(true)) {

@@ -31,7 +31,7 @@ pub(crate) struct Installer {
     pub(crate) lock: Weak<DirLock>,
     pub(crate) machine: machine::Options,
     /// The last index of an installed snapshot, while the synced log ends before it; otherwise 0. The lock is held
-    /// while the marker file of a snapshot is written or removed.
+    /// while the directory `ready`, which records that on disk, is created or removed.
     pub(crate) ahead_of_log: Mutex<u64>,
 }
 
@@ -96,9 +96,9 @@ impl Installer {
         Ok((replaced, received.lock))
     }
 
-    /// Removes the marker file of an installed snapshot once the durable log has reached the snapshot's index. From
-    /// then on, a start that finds the log behind the tables knows that entries were lost.
-    pub(crate) fn follow_log(&self) -> Result<(), Fault> {
+    /// Removes the empty directory `ready` of an installed snapshot, once the durable log has reached the snapshot's
+    /// index. From then on, a start that finds the log behind the tables knows that entries were lost.
+    pub(crate) fn end_install_if_log_caught_up(&self) -> Result<(), Fault> {
         let mut ahead = self.ahead_of_log.lock();
         if *ahead > 0 && self.applier.log.durable() >= *ahead {
             successor::forget(&*self.disk, &self.dir)?;

@@ -33,7 +33,7 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// Returns a placeholder change with this index and revision and no events. It marks where a new history begins.
+    /// Returns a placeholder change with this index and revision and no events. It marks where the recent changes begin.
     fn as_change(self, at: Uptime) -> AppliedChange {
         AppliedChange {
             index: self.index,

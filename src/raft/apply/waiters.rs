@@ -8,7 +8,7 @@ use kv_runtime::sync::Mutex;
 use kv_state::machine::Unfilled;
 use tokio::sync::oneshot;
 
-use crate::log::entry::{self, Batch};
+use crate::log::entry::{self, ProposalBatch};
 
 /// Receives the result of one proposal.
 pub(crate) type Waiter = oneshot::Sender<Result<Unfilled, Error>>;
@@ -23,7 +23,7 @@ pub(crate) struct Waiters {
 
 pub(crate) struct Parked {
     term: u64,
-    batch: Batch,
+    batch: ProposalBatch,
     /// The index of the proposal in the batch.
     at: usize,
     waiter: Waiter,
@@ -31,7 +31,7 @@ pub(crate) struct Parked {
 
 impl Waiters {
     /// Adds the waiters of the first proposals of `batch`, before it is sent to the leader of `term`.
-    pub(crate) fn add(&self, batch: &Batch, waiters: Vec<Waiter>, term: u64) {
+    pub(crate) fn add(&self, batch: &ProposalBatch, waiters: Vec<Waiter>, term: u64) {
         let mut parked = self.parked.lock();
         parked.retain(|_, entry| !entry.waiter.is_closed());
         for (at, waiter) in waiters.into_iter().enumerate() {
@@ -50,7 +50,7 @@ impl Waiters {
     }
 
     /// Returns true if a caller still waits for a proposal of `batch`.
-    pub(crate) fn is_awaited(&self, batch: &Batch) -> bool {
+    pub(crate) fn is_awaited(&self, batch: &ProposalBatch) -> bool {
         let parked = self.parked.lock();
         let mut ids = batch.proposals().iter().map(entry::proposal_id);
         ids.any(|id| {

@@ -30,7 +30,7 @@ pub(crate) type Runtime = DeterministicRng<TokioRuntime>;
 pub(crate) struct Types;
 
 impl RaftTypeConfig for Types {
-    type D = Batch;
+    type D = ProposalBatch;
     /// openraft's response type is unused: each proposal gets its response through its own waiter.
     type R = ();
     type NodeId = u64;
@@ -74,7 +74,7 @@ pub(crate) struct Peer {
 
 /// The proposals of one entry. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Batch(Arc<Shared>);
+pub(crate) struct ProposalBatch(Arc<Shared>);
 
 struct Shared {
     proposals: Vec<kvpb::Proposal>,
@@ -82,9 +82,9 @@ struct Shared {
     encoded: OnceLock<Bytes>,
 }
 
-impl Batch {
-    pub(crate) fn new(proposals: Vec<kvpb::Proposal>) -> Batch {
-        Batch(Arc::new(Shared {
+impl ProposalBatch {
+    pub(crate) fn new(proposals: Vec<kvpb::Proposal>) -> ProposalBatch {
+        ProposalBatch(Arc::new(Shared {
             proposals,
             encoded: OnceLock::new(),
         }))
@@ -119,19 +119,19 @@ pub(crate) fn proposal_id(proposal: &kvpb::Proposal) -> u64 {
     command::header(proposal).map_or(0, |header| header.id)
 }
 
-impl PartialEq for Batch {
-    fn eq(&self, other: &Batch) -> bool {
+impl PartialEq for ProposalBatch {
+    fn eq(&self, other: &ProposalBatch) -> bool {
         self.proposals() == other.proposals()
     }
 }
 
-impl fmt::Debug for Batch {
+impl fmt::Debug for ProposalBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} proposals", self.proposals().len())
     }
 }
 
-impl fmt::Display for Batch {
+impl fmt::Display for ProposalBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
@@ -140,7 +140,7 @@ impl fmt::Display for Batch {
 /// The contents of an entry.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Payload {
-    pub(crate) batch: Option<Batch>,
+    pub(crate) batch: Option<ProposalBatch>,
     pub(crate) membership: Option<Membership>,
     /// A random number in the first entry of each leader, otherwise 0. The first such number in the log becomes the
     /// cluster's [incarnation](kv_state::cluster::Cluster::incarnation), before any client writes.
@@ -151,7 +151,7 @@ pub(crate) struct Payload {
 
 impl Payload {
     /// Returns the entry's batch of proposals, if the entry contains nothing else.
-    pub(crate) fn plain(&self) -> Option<&Batch> {
+    pub(crate) fn plain(&self) -> Option<&ProposalBatch> {
         let alone = self.membership.is_none() && self.incarnation == 0;
         self.batch.as_ref().filter(|_| alone)
     }
@@ -168,7 +168,7 @@ impl fmt::Display for Payload {
 }
 
 impl RaftPayload for Payload {
-    type D = Batch;
+    type D = ProposalBatch;
     type Membership = Membership;
 
     fn blank() -> Payload {
@@ -178,7 +178,7 @@ impl RaftPayload for Payload {
         }
     }
 
-    fn with_normal(self, batch: Batch) -> Payload {
+    fn with_normal(self, batch: ProposalBatch) -> Payload {
         Payload {
             batch: Some(batch),
             incarnation: 0,
@@ -194,7 +194,7 @@ impl RaftPayload for Payload {
         }
     }
 
-    fn normal(batch: Batch) -> Payload {
+    fn normal(batch: ProposalBatch) -> Payload {
         Payload::default().with_normal(batch)
     }
 
@@ -230,7 +230,7 @@ pub(crate) fn encode(entry: &Entry) -> wal::Entry {
             proposals: payload
                 .batch
                 .iter()
-                .flat_map(Batch::proposals)
+                .flat_map(ProposalBatch::proposals)
                 .cloned()
                 .collect(),
             membership: payload.membership.as_ref().map(membership_record),
@@ -270,7 +270,7 @@ pub(crate) fn decode(record: &wal::Entry) -> io::Result<Entry> {
         .transpose()?;
 
     let payload = Payload {
-        batch: (!proposals.is_empty()).then(|| Batch::new(proposals)),
+        batch: (!proposals.is_empty()).then(|| ProposalBatch::new(proposals)),
         membership,
         incarnation: read.incarnation,
         revision: read.revision,
@@ -429,10 +429,10 @@ mod tests {
     fn records_survive_encoding_and_decoding() {
         let payloads = [
             Payload::default(),
-            Payload::normal(Batch::new(vec![put(7, "a"), put(8, "b")])),
+            Payload::normal(ProposalBatch::new(vec![put(7, "a"), put(8, "b")])),
             Payload::membership(membership()),
             Payload {
-                batch: Some(Batch::new(vec![put(9, "c")])),
+                batch: Some(ProposalBatch::new(vec![put(9, "c")])),
                 membership: Some(membership()),
                 incarnation: 7,
                 revision: 8,
@@ -482,7 +482,7 @@ mod tests {
             request.command = Some(Command::Txn(read));
             let entry = Entry {
                 log_id: log_id(1, 1),
-                payload: Payload::normal(Batch::new(vec![proposal])),
+                payload: Payload::normal(ProposalBatch::new(vec![proposal])),
             };
             let read = decode(&encode(&entry)).expect("our own bytes");
             assert_eq!(read, entry);

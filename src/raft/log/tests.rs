@@ -16,7 +16,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{OptionalSend, RaftLogReader, RaftSnapshotBuilder, StorageError};
 use tempfile::TempDir;
 
-use super::entry::{Batch, Types};
+use super::entry::{ProposalBatch, Types};
 use super::*;
 use crate::log::entry::{Payload, Snapshot, SnapshotMeta, StoredMembership, log_id};
 
@@ -147,7 +147,7 @@ fn entry(index: u64, bytes: usize) -> Entry {
     };
     Entry::new(
         log_id(1, index),
-        Payload::normal(Batch::new(vec![proposal])),
+        Payload::normal(ProposalBatch::new(vec![proposal])),
     )
 }
 
@@ -220,7 +220,7 @@ fn empty_operations(operations: usize) -> kvpb::Proposal {
 async fn read_from_disk_is_bounded_by_the_decoded_size() {
     let scratch = TempDir::new().expect("a directory");
     let mut store = open_in(&scratch, 0);
-    let batch = Batch::new(vec![empty_operations(20_000)]);
+    let batch = ProposalBatch::new(vec![empty_operations(20_000)]);
     for index in 0..30 {
         let entry = Entry::new(log_id(1, index), Payload::normal(batch.clone()));
         store.blocking_append([entry]).await.expect("no disk error");
@@ -237,7 +237,7 @@ async fn transactions_are_evicted_from_memory_by_their_decoded_size() {
     let mut store = open_in(&scratch, 1 << 20);
     let proposal = empty_operations(2000);
     for index in 0..30 {
-        let payload = Payload::normal(Batch::new(vec![proposal.clone()]));
+        let payload = Payload::normal(ProposalBatch::new(vec![proposal.clone()]));
         let appended = store.blocking_append([Entry::new(log_id(1, index), payload)]);
         appended.await.expect("no disk error");
         store.log.set_applied(index);

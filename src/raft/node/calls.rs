@@ -21,7 +21,7 @@ use tracing::{info, warn};
 
 use super::{Node, leaders, members, reads};
 use crate::log::entry;
-use crate::log::entry::Batch;
+use crate::log::entry::ProposalBatch;
 use crate::peers::link::{Answer, Ask};
 use crate::peers::wire::Lane;
 use crate::propose::Pending;
@@ -196,7 +196,7 @@ impl Node {
     /// Proposes a command that is valid only while this member is the leader in `term`, and waits until it is applied
     /// here. The command is rejected if the leader has changed.
     pub async fn propose_in(&self, term: u64, command: Command) -> Result<(), Error> {
-        let batch = Batch::new(vec![self.0.requests.proposal(command, Caller::member())]);
+        let batch = ProposalBatch::new(vec![self.0.requests.proposal(command, Caller::member())]);
         let (responder, result) = OneshotResponder::new_pair();
         let write = self.0.raft.write(batch).with_leader(entry::leader_id(term));
         let written = async {

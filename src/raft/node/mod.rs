@@ -390,7 +390,7 @@ impl Node {
     fn checkpointer(&self) -> Checkpointer {
         let inner = &self.0;
         Checkpointer {
-            place: inner.checkpoint.clone(),
+            config: inner.checkpoint.clone(),
             state: inner.state.clone(),
             installer: inner.installer.clone(),
             fatal: inner.fatal.clone(),

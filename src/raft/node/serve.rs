@@ -554,12 +554,12 @@ impl<L: LeaseService> Connection<L> {
             return Ok(Answer::Forwarded(Forwarded { taken, no_space }));
         }
 
-        let (taken, result) = oneshot::channel();
+        let (outcome, result) = oneshot::channel();
         let forwarded = propose::Forwarded {
             term: forward.term,
             proposals,
             bytes: forward.entry.len(),
-            taken,
+            outcome,
         };
         // During a shutdown the proposals are dropped, which fails the request.
         let _ = self.node.0.forwarded.send(forwarded).await;

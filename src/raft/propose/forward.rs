@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::PAUSE;
 use crate::apply::waiters::Waiters;
-use crate::log::entry::Batch;
+use crate::log::entry::ProposalBatch;
 use crate::peers::link::{Answer, Ask, Link, LinkError, Links};
 use crate::peers::wire::Lane;
 use crate::role::Role;
@@ -47,7 +47,12 @@ impl Forwarder {
     }
 
     /// Forwards a batch to the leader of `term`. Returns true if the batch was certainly not appended.
-    pub(super) async fn forward(self: Arc<Self>, leader: u64, term: u64, batch: Batch) -> bool {
+    pub(super) async fn forward(
+        self: Arc<Self>,
+        leader: u64,
+        term: u64,
+        batch: ProposalBatch,
+    ) -> bool {
         // A follower has no other use for this link, because it sends no entries to the leader.
         let link = self.links.to(leader, Lane::Append);
         let request = self.number(term, &batch);
@@ -67,7 +72,7 @@ impl Forwarder {
         &self,
         link: &Link,
         request: &Forward,
-        batch: &Batch,
+        batch: &ProposalBatch,
     ) -> Result<Answer, LinkError> {
         let waiters = self.waiters.clone();
         let batch = batch.clone();
@@ -76,7 +81,7 @@ impl Forwarder {
             .await
     }
 
-    fn number(&self, term: u64, batch: &Batch) -> Forward {
+    fn number(&self, term: u64, batch: &ProposalBatch) -> Forward {
         let mut numbers = self.numbers.lock();
         numbers.last += 1;
         let number = numbers.last;
@@ -92,7 +97,7 @@ impl Forwarder {
         }
     }
 
-    async fn send(&self, link: &Link, request: &Forward, batch: &Batch) -> bool {
+    async fn send(&self, link: &Link, request: &Forward, batch: &ProposalBatch) -> bool {
         match self.ask(link, request, batch).await {
             Ok(Answer::Forwarded(done)) => {
                 if done.no_space {
@@ -115,7 +120,7 @@ impl Forwarder {
     /// connections hang, if large packets vanish.
     ///
     /// The response is ignored. A refusal may come from a restarted leader, which has appended the first copy.
-    async fn repeat(&self, link: &Link, request: &Forward, batch: &Batch) {
+    async fn repeat(&self, link: &Link, request: &Forward, batch: &ProposalBatch) {
         while self.waiters.is_awaited(batch) {
             let answer = self.ask(link, request, batch).await;
             if answer.err().is_none_or(|error| error.sent) {
@@ -125,7 +130,7 @@ impl Forwarder {
         }
     }
 
-    fn reject_for_space(&self, batch: &Batch, term: u64) {
+    fn reject_for_space(&self, batch: &ProposalBatch, term: u64) {
         for proposal in batch.proposals() {
             if command::needs_space(proposal)
                 && let Some(waiter) = self.waiters.take_refused(proposal, term)

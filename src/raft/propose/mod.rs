@@ -42,7 +42,7 @@ use self::forward::Forwarder;
 use self::window::{Sent, Window};
 use crate::apply::applier::Adapter;
 use crate::apply::waiters::{Waiter, Waiters};
-use crate::log::entry::{Batch, Types};
+use crate::log::entry::{ProposalBatch, Types};
 use crate::log::{Log, entry};
 use crate::role::{Role, Route};
 
@@ -167,7 +167,7 @@ impl Proposer {
         let (Route::Here { term } | Route::To { term, .. }) = to else {
             return None;
         };
-        let (batch, waiters, taken, cost) =
+        let (batch, waiters, outcomes, cost) =
             queue.next_entry(self.clock.wall_ms(), self.tables.is_nearly_full())?;
         let is_full = !queue.is_empty() || !queue.forwarded.is_empty();
         let sent = window.send(cost, batch.proposals().len(), is_full);
@@ -176,11 +176,13 @@ impl Proposer {
         // response, and its proposal would be repeated in the next term.
         self.waiters.add(&batch, waiters, term);
         let is_refused = if let Route::To { leader, .. } = to {
-            debug_assert!(taken.is_empty(), "forwarded twice");
+            debug_assert!(outcomes.is_empty(), "forwarded twice");
             let forwarder = self.forwarder.clone();
             forwarder.forward(leader, term, batch.clone()).left_future()
         } else {
-            self.submit(term, batch.clone(), taken).await.right_future()
+            self.submit(term, batch.clone(), outcomes)
+                .await
+                .right_future()
         };
 
         let waiters = self.waiters.clone();
@@ -198,8 +200,8 @@ impl Proposer {
     async fn submit(
         &self,
         term: u64,
-        batch: Batch,
-        taken: Vec<Taken>,
+        batch: ProposalBatch,
+        outcomes: Vec<OutcomeSender>,
     ) -> impl Future<Output = bool> + use<> {
         let (responder, result) = OneshotResponder::new_pair();
         let write = self.raft.write(batch).with_leader(entry::leader_id(term));
@@ -208,8 +210,8 @@ impl Proposer {
         result.map(move |result| {
             // Any other error means that the entry was truncated from the log. Another member may still have it.
             let is_refused = matches!(result, Ok(Err(ClientWriteError::ForwardToLeader(_))));
-            for from_peer in taken {
-                from_peer.send(!is_refused).ok();
+            for outcome in outcomes {
+                outcome.send(!is_refused).ok();
             }
             is_refused
         })
@@ -228,7 +230,7 @@ const ENTRY_STORED_BYTES: usize = 4 << 20;
 pub const KEPT_COPIES: usize = 3;
 
 /// The size that is assumed for such a value, because it can grow before the put is applied: that of a request.
-const KEPT_BYTES: usize = 1536 << 10;
+const ASSUMED_VALUE_BYTES: usize = 1536 << 10;
 
 /// The [`cost`] that a flow may propose in each [`TICK`] while the write buffer is nearly full.
 const ALLOWANCE: usize = ENTRY_BYTES;
@@ -247,17 +249,22 @@ fn cost(proposals: &[kvpb::Proposal], bytes: usize) -> usize {
     bytes
         .max(proposals.len() * (ENTRY_BYTES / ENTRY_PROPOSALS))
         .max(weight * (ENTRY_BYTES / ENTRY_WEIGHT))
-        .max(if weight > 0 { kept_cost(proposals) } else { 0 })
+        .max(if weight > 0 {
+            ignore_value_cost(proposals)
+        } else {
+            0
+        })
 }
 
-/// The kept values of a whole entry can take half of the memory limit.
-fn kept_cost(proposals: &[kvpb::Proposal]) -> usize {
+/// Returns the cost of the puts with `ignore_value`. Such a put is short, but applying it copies a stored value that can
+/// be large. The cost is scaled so that an entry is full when these copies could take half of the memory limit.
+fn ignore_value_cost(proposals: &[kvpb::Proposal]) -> usize {
     let parts = proposals
         .iter()
         .flat_map(command::of)
         .flat_map(command::stored);
     let kept = parts.filter(|part| matches!(part, Stored::Reused(put) if put.ignore_value));
-    kept.count() * KEPT_COPIES * KEPT_BYTES / (BUDGET.limit() / 2 / ENTRY_BYTES).max(1)
+    kept.count() * KEPT_COPIES * ASSUMED_VALUE_BYTES / (BUDGET.limit() / 2 / ENTRY_BYTES).max(1)
 }
 
 /// Returns true if `cost` may be added to an entry of which `used` is taken. An empty entry takes any cost.
@@ -296,7 +303,7 @@ impl Pending {
 }
 
 /// Reports the outcome of forwarded proposals: false if they were certainly not appended, else true.
-pub(crate) type Taken = oneshot::Sender<bool>;
+pub(crate) type OutcomeSender = oneshot::Sender<bool>;
 
 /// Proposals that another member has forwarded to the leader of `term`. Their waiters stay on that member.
 pub(crate) struct Forwarded {
@@ -304,7 +311,7 @@ pub(crate) struct Forwarded {
     pub(crate) proposals: Vec<kvpb::Proposal>,
     /// The total size of `proposals` in bytes, when they are encoded.
     pub(crate) bytes: usize,
-    pub(crate) taken: Taken,
+    pub(crate) outcome: OutcomeSender,
 }
 
 /// Queues proposals, and selects those for the next log entry.
@@ -317,7 +324,7 @@ pub(crate) struct Forwarded {
 #[derive(Default)]
 struct Queue {
     repeated: VecDeque<Pending>,
-    own: FairQueue<Pending>,
+    local: FairQueue<Pending>,
     forwarded: VecDeque<Forwarded>,
     /// The cost that each flow has proposed in this tick, since the write buffer is nearly full.
     rationed: BTreeMap<u64, usize>,
@@ -327,7 +334,7 @@ struct Queue {
 impl Queue {
     /// Returns true if no local proposal is queued.
     pub(crate) fn is_empty(&self) -> bool {
-        self.repeated.is_empty() && self.own.is_empty()
+        self.repeated.is_empty() && self.local.is_empty()
     }
 
     /// Returns true if proposals may wait for the write buffer.
@@ -340,7 +347,7 @@ impl Queue {
         if self.last_tick.is_none_or(|last| now >= last + TICK) {
             self.last_tick = Some(now);
             self.repeated.retain(|pending| !pending.waiter.is_closed());
-            self.own.retain(|pending| !pending.waiter.is_closed());
+            self.local.retain(|pending| !pending.waiter.is_closed());
             self.rationed.clear();
         }
     }
@@ -351,7 +358,7 @@ impl Queue {
 
     pub(crate) fn push(&mut self, pending: Pending) {
         match &pending.memory {
-            Some(memory) => self.own.push(memory.account().clone(), pending),
+            Some(memory) => self.local.push(memory.account().clone(), pending),
             None => self.repeated.push_back(pending),
         }
     }
@@ -377,25 +384,25 @@ impl Queue {
             let next = self.forwarded.pop_front().expect("it was counted");
             match to {
                 Route::Here { term } if term == next.term => self.forwarded.push_back(next),
-                _ => drop(next.taken.send(false)),
+                _ => drop(next.outcome.send(false)),
             }
         }
     }
 
     /// Takes the next local proposal for an entry of which `used` is taken.
-    fn pop(&mut self, used: usize, is_buffer_short: bool, now: Instant) -> Option<Pending> {
+    fn pop(&mut self, used: usize, is_buffer_nearly_full: bool, now: Instant) -> Option<Pending> {
         if !self.repeated.is_empty() {
             return self.repeated.pop_front_if(|next| fits(used, next.cost));
         }
 
-        let (account, next) = self.own.pop_if(|account, next| {
+        let (account, next) = self.local.pop_if(|account, next| {
             let rationed = self.rationed.get(&account.flow().id());
             fits(used, next.cost) && rationed.is_none_or(|cost| *cost < ALLOWANCE)
         })?;
 
-        self.own.spend(&account, next.cost as u64);
+        self.local.spend(&account, next.cost as u64);
         account.flow().note_wait(now - next.since);
-        if is_buffer_short {
+        if is_buffer_nearly_full {
             *self.rationed.entry(account.flow().id()).or_default() += next.cost;
         }
         Some(next)
@@ -408,25 +415,25 @@ impl Queue {
     pub(crate) fn next_entry(
         &mut self,
         now_ms: i64,
-        is_buffer_short: bool,
-    ) -> Option<(Batch, Vec<Waiter>, Vec<Taken>, usize)> {
-        if !is_buffer_short {
+        is_buffer_nearly_full: bool,
+    ) -> Option<(ProposalBatch, Vec<Waiter>, Vec<OutcomeSender>, usize)> {
+        if !is_buffer_nearly_full {
             self.rationed.clear();
         }
 
         let mut proposals = Vec::new();
         let mut waiters = Vec::new();
-        let mut own_cost = 0;
+        let mut local_cost = 0;
         let now = Instant::now();
-        while let Some(next) = self.pop(own_cost, is_buffer_short, now) {
+        while let Some(next) = self.pop(local_cost, is_buffer_nearly_full, now) {
             if !next.waiter.is_closed() {
-                own_cost += next.cost;
+                local_cost += next.cost;
                 proposals.push(next.proposal);
                 waiters.push(next.waiter);
             }
         }
 
-        let mut taken = Vec::new();
+        let mut outcomes = Vec::new();
         let mut forwarded_cost = 0;
         while let Some(next) = self.forwarded.front() {
             let cost = cost(&next.proposals, next.bytes);
@@ -436,7 +443,7 @@ impl Queue {
             let next = self.forwarded.pop_front().expect("it has a front");
             forwarded_cost += cost;
             proposals.extend(next.proposals);
-            taken.push(next.taken);
+            outcomes.push(next.outcome);
         }
 
         if proposals.is_empty() {
@@ -450,10 +457,10 @@ impl Queue {
             origin.wall_time_ms = now_ms;
         }
         Some((
-            Batch::new(proposals),
+            ProposalBatch::new(proposals),
             waiters,
-            taken,
-            own_cost + forwarded_cost,
+            outcomes,
+            local_cost + forwarded_cost,
         ))
     }
 }

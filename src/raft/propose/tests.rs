@@ -69,18 +69,18 @@ fn forwarded(term: u64, ids: std::ops::Range<u64>) -> (Forwarded, oneshot::Recei
 }
 
 fn forward(term: u64, proposals: Vec<kvpb::Proposal>) -> (Forwarded, oneshot::Receiver<bool>) {
-    let (taken, result) = oneshot::channel();
-    let bytes = Batch::new(proposals.clone()).encoded().len();
+    let (outcome, result) = oneshot::channel();
+    let bytes = ProposalBatch::new(proposals.clone()).encoded().len();
     let forwarded = Forwarded {
         term,
         proposals,
         bytes,
-        taken,
+        outcome,
     };
     (forwarded, result)
 }
 
-fn ids(batch: &Batch) -> Vec<u64> {
+fn ids(batch: &ProposalBatch) -> Vec<u64> {
     let requests = batch
         .proposals()
         .iter()
@@ -100,9 +100,9 @@ fn forwarded_and_local_proposals_share_an_entry() {
     batches
         .into_iter()
         .for_each(|batch| queue.push_forwarded(batch));
-    let (batch, waiters, taken, _) = queue.next_entry(NOW, false).expect("an entry");
+    let (batch, waiters, outcomes, _) = queue.next_entry(NOW, false).expect("an entry");
     assert_eq!(ids(&batch), [0, 1, 2, 10, 11, 20, 21, 22]);
-    assert_eq!(taken.len(), 2);
+    assert_eq!(outcomes.len(), 2);
     let origins = batch
         .proposals()
         .iter()
@@ -263,9 +263,13 @@ fn waiter_is_found_by_proposal_id() {
     let (first, _kept) = oneshot::channel();
     let (second, given_up) = oneshot::channel();
     let waiters = vec![first, second];
-    waiting.add(&Batch::new(vec![proposal(1), proposal(2)]), waiters, 3);
+    waiting.add(
+        &ProposalBatch::new(vec![proposal(1), proposal(2)]),
+        waiters,
+        3,
+    );
     drop(given_up);
-    waiting.add(&Batch::new(Vec::new()), Vec::new(), 3);
+    waiting.add(&ProposalBatch::new(Vec::new()), Vec::new(), 3);
     assert!(waiting.take(&proposal(3)).is_none());
     assert!(
         waiting.take(&proposal(2)).is_none(),
@@ -276,7 +280,7 @@ fn waiter_is_found_by_proposal_id() {
 
     let (waiters, _kept): (Vec<_>, Vec<_>) = (0..3).map(|_| oneshot::channel()).unzip();
     let proposals = vec![proposal(5), proposal(4), proposal(6)];
-    waiting.add(&Batch::new(proposals), waiters, 3);
+    waiting.add(&ProposalBatch::new(proposals), waiters, 3);
     assert!(waiting.take_lost(3).is_empty(), "its term has not ended");
     assert!(waiting.take(&proposal(6)).is_some());
     let lost = waiting.take_lost(4);
@@ -291,7 +295,7 @@ fn waiter_is_found_by_proposal_id() {
 fn late_rejection_does_not_affect_the_retry() {
     let waiting = Waiters::default();
     let (waiter, mut answer) = oneshot::channel();
-    let batch = Batch::new(vec![proposal(7)]);
+    let batch = ProposalBatch::new(vec![proposal(7)]);
     waiting.add(&batch, vec![waiter], 3);
     let (_, waiter) = waiting.take_lost(4).pop().expect("its term is over");
     waiting.add(&batch, vec![waiter], 4);
@@ -317,7 +321,7 @@ fn waiter_is_answered_or_proposed_again_exactly_once_in_random_schedules() {
             let waiting = waiting.clone();
             shuttle::thread::spawn(move || {
                 let (waiter, _call) = oneshot::channel();
-                waiting.add(&Batch::new(vec![proposal(id)]), vec![waiter], 3);
+                waiting.add(&ProposalBatch::new(vec![proposal(id)]), vec![waiter], 3);
                 (usize::from(waiting.take(&proposal(id)).is_some()), _call)
             })
         };

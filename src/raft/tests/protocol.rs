@@ -12,7 +12,7 @@ use prost::Message;
 use prost_reflect::DescriptorPool;
 
 use super::put;
-use crate::log::entry::{Batch, Entry, Payload, Vote, log_id};
+use crate::log::entry::{Entry, Payload, ProposalBatch, Vote, log_id};
 use crate::peers::message;
 use crate::peers::wire::write_frame;
 
@@ -46,7 +46,7 @@ fn append_of_a_put() -> Ask {
         origin: None,
     };
     let payload = Payload {
-        batch: Some(Batch::new(vec![proposal])),
+        batch: Some(ProposalBatch::new(vec![proposal])),
         ..Payload::default()
     };
     Ask::Append(message::append(&AppendEntriesRequest {
