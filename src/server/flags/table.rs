@@ -105,7 +105,7 @@ flags! {
     heartbeat: Duration = "heartbeat-interval", Uint, "100", Full, MEMBER, "Time between two heartbeats of the leader, in milliseconds.";
     election: Duration = "election-timeout", Uint, "1000", Full, MEMBER, "Time without a heartbeat after which a follower starts an election, in milliseconds.";
     initial_election_tick_advance: bool = "initial-election-tick-advance", Bool, "true", Inert, MEMBER, "No effect: kv does not count election ticks.";
-    host: Vec<String> = "host", List, "", Full, MEMBER, "Names or IP addresses of this machine. Short for the four --listen and --advertise URLs, with ports 2379 and 2380, and https if there are certificates. With a name, the member listens on all addresses. The first one is the default of --name. The data stays in default.etcd, unless that host starts with 127.";
+    host: Vec<String> = "host", List, "", Full, MEMBER, "Names or IP addresses of this machine. Short for the four --listen and --advertise URLs, with ports 2379 and 2380, and https if there are certificates. With a name, the member listens on all addresses. Without --name, the first host is the name, and --data-dir defaults to default.etcd, so that a new host finds the old data. For an address 127.x.x.x it defaults to HOST.etcd, so that several members can run in one directory.";
     listen_peer: Vec<Url> = "listen-peer-urls", Urls, "http://localhost:2380", Full, MEMBER, "URLs to listen on for other members.";
     listen_client: Vec<Url> = "listen-client-urls", Urls, "http://localhost:2379", Full, MEMBER, "URLs to listen on for clients (gRPC and HTTP).";
     listen_client_http: Vec<Url> = "listen-client-http-urls", Urls, "", Full, MEMBER, "URLs to listen on for HTTP clients. --listen-client-urls then serves only gRPC.";
