@@ -80,7 +80,7 @@ impl Survey<'_> {
             self.examine(node, client, config).await
         };
         let ask_with_listed = async |endpoint: String| {
-            let (node, client) = self.contact(endpoint, config).await;
+            let (node, client) = self.contact_named(endpoint, config).await;
             let listed = new_urls(&node.members).into_iter().map(ask_listed);
             tokio::join!(self.examine(node, client, config), join_all(listed))
         };
@@ -142,6 +142,30 @@ impl Survey<'_> {
         }
     }
 
+    /// Like [`Survey::contact`], but also recognizes a proxy that does not answer, because its members are down.
+    ///
+    /// Its page is fetched while the calls still wait. Afterwards, a server that hangs would exceed `--command-timeout`.
+    async fn contact_named(
+        self,
+        endpoint: String,
+        config: &Config,
+    ) -> (MemberProbe, Option<Client>) {
+        let server = config.only(&endpoint).endpoint(&endpoint);
+        let mut is_proxy = false;
+        let fetch_page = async {
+            tokio::time::sleep(config.request_timeout.unwrap_or(REQUEST_TIMEOUT) / 4).await;
+            is_proxy = server.is_proxy().await;
+            std::future::pending().await
+        };
+
+        let (mut node, client) = tokio::select! {
+            contacted = self.contact(endpoint, config) => contacted,
+            never = fetch_page => never,
+        };
+        node.is_proxy |= is_proxy && node.is_named;
+        (node, client)
+    }
+
     /// Fetches the status and the member list. Returns a client too, if the server answers it.
     async fn contact(self, endpoint: String, config: &Config) -> (MemberProbe, Option<Client>) {
         let config = self.config_for(&endpoint, config);
@@ -200,7 +224,8 @@ impl Survey<'_> {
             return node;
         }
 
-        let may_be_proxy = node.is_named && !node.is_proxy;
+        let has_timed_out = node.error == Some(kv_client::Error::DeadlineExceeded);
+        let may_be_proxy = node.is_named && !node.is_proxy && !has_timed_out;
         let is_proxy = async { may_be_proxy && endpoint.is_proxy().await };
 
         let checks = async {

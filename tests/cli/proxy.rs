@@ -1,5 +1,7 @@
 //! A proxy is not the cluster: the tools recognize it, and it reports the state of its members.
 
+use std::time::{Duration, Instant};
+
 use kv_client::Config;
 use kv_online::side::Side;
 
@@ -132,6 +134,31 @@ fn copy_to_etcd_ends_when_the_proxy_of_etcd_returns_with_a_namespace() {
         |log| log.contains("connect to the members"),
     );
     assert_eq!(copy.sh("kv get --prefix app/"), (0, String::new()));
+}
+
+/// A busy machine can delay any run, so one fast run is enough.
+#[test]
+fn health_of_a_server_that_hangs_ends_at_the_command_timeout() {
+    let cluster = Fixture::new(1);
+    cluster.servers[0].signal("-STOP");
+    wait_until("a run ends in time", || {
+        let start = Instant::now();
+        cluster.check(&[("kv endpoint health --command-timeout=200ms", 1, "unhealthy")]);
+        start.elapsed() < Duration::from_secs(1)
+    });
+}
+
+#[test]
+fn proxy_is_recognized_while_its_member_hangs() {
+    let cluster = Fixture::new(1);
+    let proxy = Proxy::before(&cluster.servers[0], cluster.dir(), &[]);
+    cluster.servers[0].signal("-STOP");
+
+    let line = format!(
+        "kv endpoint health --command-timeout=2s --endpoints={}",
+        proxy.address
+    );
+    ask_until(|| cluster.sh(&line).1, |shown| shown.contains("is a proxy"));
 }
 
 #[test]
