@@ -24,8 +24,8 @@ use crate::timing::Timing;
 
 /// How a member with the data of a former cluster becomes a member of the current one.
 const JOIN_AGAIN: &str = "To add a refused member to the working cluster, stop it, move its data directory aside, and \
-    start it as always. Without --join, `kv member list` must show its address: if not, first run \
-    `kv member add NAME --peer-urls=URL`, and start it with the settings that this prints";
+    start it as always. Without --join, `kv member list --endpoints=RUNNING_MEMBER` must show its address: if not, \
+    first run `kv member add NAME --peer-urls=URL --endpoints=RUNNING_MEMBER`, and start it with the settings that this prints";
 
 impl Node {
     /// Pings the other members until this member stops.

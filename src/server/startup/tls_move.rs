@@ -49,15 +49,16 @@ pub(super) fn step(config: &Config, id: u64, known: &[String]) -> Step {
         format!(
             "the cluster knows this member at {known}, but it accepts only TLS. To move to TLS, follow {GUIDE}. First \
              restart each member with its TLS flags and both schemes, this one with:  --listen-peer-urls={} \
-             --listen-client-urls={}  Only when all members run like that, update each, this one with:  {update}",
+             --listen-client-urls={}  Only when all members run like that, update each. For this one, \
+             add the flags that reach the cluster to:  {update}",
             with_both_schemes(&config.listen_peer),
             with_both_schemes(&config.listen_client),
         )
     } else {
         format!(
             "the cluster knows this member at {known}, but it does not use TLS. If the other members do, restore its TLS \
-             flags. Otherwise `member update` came before step 1 of {GUIDE}. Take it back for each member, for this \
-             one with:  {update}"
+             flags. Otherwise `member update` came before step 1 of {GUIDE}. Take it back for each member. For this \
+             one, add the flags that reach the cluster to:  {update}"
         )
     })
 }
