@@ -27,7 +27,8 @@ ALERTS = DEPLOY / "alerts.yaml"
 # In our alerts, a comment behind an expression says that its series is not always there.
 ALERT = re.compile(r"^ *expr: (.*?)(  #.*)?$", re.MULTILINE)
 PROMETHEUS = "http://127.0.0.1:9090/api/v1/"
-PORTS = [2379, 22379, 32379]
+# The last port is that of a second cluster, which starts at the end.
+PORTS = [2379, 22379, 32379, 4000]
 PATIENCE = 90
 SETTINGS = {
     "global": {"scrape_interval": "1s", "scrape_timeout": "1s"},
@@ -82,7 +83,7 @@ def check(kv, files):
 
     start(kv, "local", "up", "--members", "3", "--", "--metrics=extensive")
     start("prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=series")
-    os.environ["ETCDCTL_ENDPOINTS"] = ",".join(f"127.0.0.1:{port}" for port in PORTS)
+    os.environ["ETCDCTL_ENDPOINTS"] = ",".join(f"127.0.0.1:{port}" for port in PORTS[:3])
     os.environ["ETCDCTL_COMMAND_TIMEOUT"] = "60s"
     start(kv, "watch", "a")
     wanted = set()
@@ -110,6 +111,15 @@ def check(kv, files):
     # As a whole an alert finds nothing, but Prometheus has to understand it.
     for expression in wanted:
         ask(expression)
+
+    two_clusters = ALERT.search(ALERTS.read_text().split("alert: TwoClusters")[1])[1]
+    assert not ask(two_clusters), "TwoClusters fires for one cluster"
+    start(kv, "server", f"--port={PORTS[3]}")
+    deadline = time.monotonic() + PATIENCE
+    while not ask(two_clusters):
+        assert time.monotonic() < deadline, "TwoClusters does not fire"
+        use(kv)
+
     for process in reversed(started):
         process.terminate()
         process.wait()
