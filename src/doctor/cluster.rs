@@ -687,7 +687,7 @@ impl Cluster {
         self.alive().map(|(node, _)| node).chain(self.unhealthy())
     }
 
-    fn has_status(&self, member: &Member) -> bool {
+    pub(crate) fn has_status(&self, member: &Member) -> bool {
         self.alive().any(|(node, _)| node.id() == Some(member.id))
     }
 

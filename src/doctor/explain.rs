@@ -114,7 +114,7 @@ fn space(cluster: &Cluster) -> Diagnostics {
             list(&full)
         };
         let text = format!(
-            "The disk of {whose} is nearly full. Until there is space, keys can only be read and deleted.\n\
+            "A disk is nearly full at {whose}. Until there is space, keys can only be read and deleted.\n\
              Delete other files there, or enlarge the disk. Writes then work again, without a restart."
         );
         return Diagnostics::new(text).with_cause(Some(Cause::Local(LocalCause::DiskFull)));
@@ -198,7 +198,7 @@ fn members(cluster: &Cluster) -> Diagnostics {
 
     let listed = cluster.members.iter();
     let absent = listed
-        .filter(|member| !cluster.answers(member))
+        .filter(|member| !cluster.has_status(member))
         .map(|member| {
             let name = cluster.name(member.id);
             let urls = member.client_urls.join(", ");
@@ -217,7 +217,7 @@ fn members(cluster: &Cluster) -> Diagnostics {
     let silent = silent.filter(|_| cluster.members.is_empty());
     let cause = silent.clone().find_map(|node| node.cause);
     let silent = silent.map(|node| {
-        let state = if node.is_unseen() {
+        let state = if node.is_unseen() || node.unhealthy.is_some() {
             "cannot be seen from here"
         } else {
             "does not respond"
