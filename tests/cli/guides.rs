@@ -4,10 +4,10 @@
 use std::fmt::Write;
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
+use crate::harness::TempDir;
 use crate::harness::release::create_release;
-use crate::harness::{TempDir, binary};
+use crate::harness::shell::run_isolated;
 
 /// True if a line of output matches the line in the guide, in which `…` matches any text.
 fn matches_pattern(shown: &str, wanted: &str) -> bool {
@@ -88,28 +88,7 @@ pub(super) fn run_page(page: &str, before: &str) {
     let typed = typed(page);
     assert!(typed.len() > 5, "{typed:?}");
     let dir = TempDir::new("guide");
-    let programs = binary().parent().expect("a directory").to_path_buf();
-    let path = std::env::var("PATH").unwrap_or_default();
-    let output = Command::new("timeout")
-        .args([
-            // Use SIGKILL, because the first process of a PID namespace ignores other signals.
-            "--signal=KILL",
-            "600",
-            "unshare",
-            "-rn",
-            "--pid",
-            "--fork",
-            "--kill-child",
-            "--mount-proc",
-            "bash",
-            "-c",
-            &script(before, &typed),
-        ])
-        .current_dir(dir.path())
-        .env("PATH", format!("{}:{path}", programs.display()))
-        .stdin(Stdio::null())
-        .output()
-        .expect("timeout");
+    let output = run_isolated(&script(before, &typed), dir.path());
     let shown = String::from_utf8_lossy(&output.stdout);
     let has_failed = shown.contains("FAILED with exit code");
     let shown: Vec<&str> = shown.lines().filter(|line| !line.is_empty()).collect();

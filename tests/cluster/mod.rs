@@ -1,6 +1,7 @@
 //! Clusters of real members: replication, membership, discovery, and moves from and to etcd.
 
 mod discovery;
+mod drills;
 mod etcd_export;
 mod etcd_import;
 mod etcd_replay;

@@ -34,6 +34,23 @@ pub fn run(line: &str, terminal: bool) -> Output {
         .expect("a shell")
 }
 
+/// Runs a Bash script in `dir`, with `kv` on the PATH, for at most ten minutes. The script has its own network, mounts
+/// and processes, which end with it.
+pub fn run_isolated(script: &str, dir: &Path) -> Output {
+    let programs = binary().parent().expect("a directory").to_path_buf();
+    let path = std::env::var("PATH").unwrap_or_default();
+    Command::new("timeout")
+        // Use SIGKILL, because the first process of a PID namespace ignores other signals.
+        .args(["--signal=KILL", "600"])
+        .args(["unshare", "-rn", "--pid", "--fork", "--kill-child"])
+        .args(["--mount-proc", "bash", "-c", script])
+        .current_dir(dir)
+        .env("PATH", format!("{}:{path}", programs.display()))
+        .stdin(Stdio::null())
+        .output()
+        .expect("timeout")
+}
+
 /// Returns stdout and stderr, with CRLF converted to LF.
 pub fn text(output: &Output) -> String {
     let both = [&output.stdout[..], &output.stderr[..]].concat();
