@@ -288,8 +288,9 @@ impl Dirs {
         }
         if fingerprint.is_ok() && self.has_had_no_leader() {
             return Err(Fault::Diverged(format!(
-                "{change}. kv never had a leader on this member, so etcd's data is newer. Choose one history, the same \
-                 on all members. To import etcd's data again: {undo}. Only to give up etcd's later writes: {keep_own}"
+                "{change}. kv never had a leader on this member, so here etcd's data is newer. Choose one history. Leave \
+                 members alone that already work with kv: they may have later writes. To import etcd's data again: \
+                 {undo}. Only to give up etcd's later writes, on all members: {keep_own}"
             )));
         }
         Err(Fault::Diverged(format!(

@@ -257,7 +257,7 @@ fn etcds_data_is_offered_first_after_a_trial_without_a_leader() {
     fixture.sh(&format!("cp -r continued/member {}", data.display()));
 
     assert_refused(&mut tried, "etcd's data is newer");
-    let offers = logged_command(&tried, "on all members. ");
+    let offers = logged_command(&tried, "they may have later writes. ");
     let (_, first) = offers.split_once(": ").expect("an offer");
     let (first, _) = first.split_once(". Only ").expect("two offers");
     run_without_loss(&fixture, &tried, first);
