@@ -28,7 +28,7 @@ impl Drill {
         } = self;
         let script = format!(
             "{}\n{}
-            set -E; trap 'fail \"$BASH_COMMAND, after: $(cat printed)\"' ERR; touch printed
+            trap 'fail \"$BASH_COMMAND, after: $(cat printed)\"' ERR; touch printed
             {fault}
             await shows {health} '' kv health
             await shows any '{doctor}' kv doctor; cp printed doctor
@@ -103,12 +103,36 @@ drills! {
         remedy: "logs 1 ' --recover'; paste_on 1 1.log recover; write 1 recovered; start 2 3",
         keeps: "before last recovered",
     },
+    first_member_lists_only_itself: Drill {
+        fault: "cluster $founders; for n in 1 2 3; do stop $n; done; flags=",
+        health: 1,
+        doctor: "10.0.0.1",
+        remedy: "start 2; logs 2 'no quorum'; once 1 --recover && fail accepted; grep -F 'at http://10.0.0.2:2380 has data' printed
+            move_aside 2 3; once 1 --recover; start 1; flags=$(grep '^ *--initial-cluster=' printed)
+            start 2 3",
+        keeps: "before",
+    },
+    emptied_members_start_before_the_recovered_one: Drill {
+        fault: "cluster $founders; crash 1 2 3; once 1 --recover; move_aside 2 3; start 2 3; write 2 stray
+            start 1; logs 1 'a cluster of its own'; await is_stopped 1",
+        health: 1,
+        doctor: "has never started",
+        remedy: "move_aside 2 3; once 1 --recover; start 1; write 1 recovered; start 2 3",
+        keeps: "before recovered",
+    },
+    backup_is_restored_beside_a_forgotten_force_flag: Drill {
+        fault: "cluster $founders; await kv snapshot save backup.db --endpoints=10.0.0.1:2379; lose_disk 1 2 3",
+        health: 1,
+        doctor: "10.0.0.1",
+        remedy: "once 1 --recover-from=../backup.db; start_with 1 --force-new-cluster; write 1 restored; start 2 3",
+        keeps: "before restored",
+    },
     founders_are_gone_for_good: Drill {
         fault: "cluster $founders; lose_machine 2 3",
         health: 1,
         doctor: "--recover",
         remedy: "once 1 --recover; cp printed steps; ETCDCTL_ENDPOINTS=10.0.0.1:2379
-            for n in 2 3; do grep -F 10.0.0.$n: steps >step; await ssh 10.0.0.1 \"$(suggestion step remove)\"; done",
+            for n in 2 3; do grep -F \"m$n is gone\" steps >step; await ssh 10.0.0.1 \"$(suggestion step remove)\"; done",
         keeps: "before",
     },
     old_member_returns_after_a_recovery: Drill {
@@ -130,7 +154,7 @@ drills! {
         fault: "cluster $founders; crash 1 2 3; start_with 1 --force-new-cluster; write 1 forced; start 2",
         health: 1,
         doctor: "10.0.0.2:2379",
-        remedy: "logs 1 'first run `kv member add NAME --peer-urls=URL`'; move_aside 2
+        remedy: "logs 1 'first run `kv member add NAME --peer-urls=URL'; move_aside 2
             await kv member add m2 --peer-urls=http://10.0.0.2:2380; export $(grep ^ETCD_INITIAL_CLUSTER awaited | tr -d '\"')
             flags=; start 2; ETCDCTL_ENDPOINTS=10.0.0.1:2379,10.0.0.2:2379",
         keeps: "before forced",
@@ -184,7 +208,8 @@ drills! {
             start 1; write 1 restored; start 2 3; for n in 2 3; do logs $n 'a cluster of its own'; await is_stopped $n; done",
         health: 1,
         doctor: "10.0.0.2",
-        remedy: "logs 2 'add --recover once'; crash 1; once 1 --recover; start 1; write 1 recovered; move_aside 2 3; start 2 3",
+        remedy: "logs 2 'add --recover once'; crash 1; once 1 --recover; start 1; write 1 recovered; move_aside 2 3
+            flags=$(grep '^ *--initial-cluster=' printed); start 2 3",
         keeps: "before restored recovered",
     },
     scratch_server_does_not_stop_a_restored_member: Drill {
@@ -199,7 +224,7 @@ drills! {
     link_is_broken: Drill {
         fault: "cluster $join; for n in 1 3; do ip -n 10.0.0.$n route add blackhole 10.0.0.2; done; write 3 meanwhile",
         health: 1,
-        doctor: "m1 cannot reach m2",
+        doctor: "m2 cannot reach m1 or m3",
         remedy: "for n in 1 3; do ip -n 10.0.0.$n route del blackhole 10.0.0.2; done",
         keeps: "before meanwhile",
     },

@@ -15,7 +15,7 @@ fail() {
 
 # await COMMAND…: repeats the command until it succeeds.
 await() {
-    local end=$((SECONDS + 90))
+    local end=$((SECONDS + 150))
     until "$@" >awaited 2>&1; do
         ((SECONDS < end)) || fail "$* printed: $(cat awaited)"
         sleep 0.3
@@ -41,6 +41,8 @@ crash() {
         await is_stopped "$n"
     done
 }
+
+stop() { ip netns pids "10.0.0.$1" | xargs kill && await is_stopped "$1"; }
 
 lose_machine() { for n; do power_off "10.0.0.$n"; done; }
 

@@ -45,10 +45,10 @@ impl Standing {
         }
         Err(Fault::CannotJoin(reason!(
             "this member is a cluster of its own, but {flag} leads to another one ({other}). \
-             Its files are kept, and have the only copy of its writes. To join that cluster, move this member's data \
-             directory aside. If the members were restored or recovered one by one, stop them all, add --recover once to \
-             the command of the one with the right data, and do what it prints. If the other cluster is unrelated, \
-             remove its address from {flag}"
+             Its files are kept, and have the only copy of its writes. If that cluster has the right data, move this \
+             member's data directory aside, and start it again: that needs --join, or this member's address in that \
+             cluster. In any other case, stop all members, add --recover once to the command of the one with the right \
+             data, and do what it prints. If the other cluster is unrelated, remove its address from {flag}"
         )))
     }
 

@@ -41,7 +41,7 @@ pub(super) enum Relation {
     Ahead,
     /// It has the ID of this member's cluster, and another incarnation.
     Twin,
-    /// A twin that has removed this member, as a second recovery of the same cluster does.
+    /// A twin in which this member does not run: it was recovered from another member, or founded again.
     Rival,
     /// It has another ID, but a member with this member's ID has run in it.
     Restored,
@@ -168,7 +168,7 @@ impl Standing {
             Relation::Own
         } else if has_same_history {
             Relation::Ahead
-        } else if has_same_id && roster.removed.contains(&id) {
+        } else if has_same_id && !has_run_there {
             Relation::Rival
         } else if has_same_id {
             Relation::Twin

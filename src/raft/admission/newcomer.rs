@@ -347,6 +347,8 @@ impl Newcomer {
                         Ok(known) if known.own.cluster_id != self.own.cluster_id && self.has_token_of(&known) => {
                             return Ok(InitialState::Existing(None));
                         }
+                        // That cluster waits for this member, as after a recovery with another token.
+                        Ok(known) if !known.has_run => return Ok(InitialState::Existing(None)),
                         Ok(_) => is_unrelated = true,
                         Err(why) => reason = why.text,
                     }

@@ -6,6 +6,8 @@
 //! So a start with the flag leaves a file in the member's directory, and the flag is ignored while that file exists. A
 //! start without the flag deletes the file, so the flag works again in a later recovery.
 
+use std::path::Path;
+
 use kv_base::Fault;
 use kv_storage::disk::{self, Disk, RealDisk};
 use tracing::warn;
@@ -37,10 +39,15 @@ pub(super) fn ignore_if_repeated(config: &mut Config) {
     config.force_new_cluster = false;
     config.raise_revision &= last != FORCE_AND_RAISE;
     warn!(
-        "--force-new-cluster is still set, and removes no member, because the last start had it too; remove it from the \
+        "--force-new-cluster is still set, and removes no member, because it acts only once; remove it from the \
          unit or the configuration file. If the quorum is lost again, run this once:  {}",
         recover::command()
     );
+}
+
+/// Saves that a recovery has done the work of both flags, which may be waiting in the member's unit.
+pub(super) fn save_recovery(data_dir: &Path) -> Result<(), Fault> {
+    disk::replace_text(&RealDisk, &data_dir.join("member"), FILE, FORCE_AND_RAISE)
 }
 
 /// Saves whether this start had the flag. Call it after the flag has acted, and before a member can join.

@@ -1,9 +1,8 @@
 //! `--recover` and `--recover-from`: make this member the only voter of its cluster, and exit.
 //!
 //! A recovery beside members that still work would create a second cluster. So both commands first ask the other
-//! addresses of `--join` or `--initial-cluster`, and refuse if a member with data runs there. Machines that are gone for
-//! good never answer, so the commands then continue without them. A script cannot tell such a machine from one that
-//! reboots: with `--recover-strict`, each address must answer.
+//! members, and refuse if one with data runs. Machines that are gone for good never answer, so the commands then continue
+//! without them. A script cannot tell such a machine from one that reboots: with `--recover-strict`, each must answer.
 //!
 //! Afterwards, the other members start without data, and with their usual flags. With `--join`, they ask to be added. With
 //! `--initial-cluster`, they expect to be members already, so the recovery adds them. They vote once they have caught up.
@@ -11,7 +10,6 @@
 //! Both commands work beside the member's own process, which Kubernetes would restart at once. That process closes its
 //! files while [`DIRECTORY`] is locked. The lock ends with the command, so a killed command leaves no request behind.
 
-use std::future::ready;
 use std::path::Path;
 use std::time::Duration;
 
@@ -34,7 +32,9 @@ use kv_text::{format_duration, quote_for_shell};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use super::{environment, greeting, import, own_command, raft_options, repair, wait_for_directory};
+use super::{
+    environment, force, greeting, import, own_command, raft_options, repair, wait_for_directory,
+};
 use crate::config::Config;
 use crate::member_list;
 use crate::tls::Tls;
@@ -66,9 +66,7 @@ fn refusal(why: &str) -> Fault {
 pub(super) async fn run(config: &Config) -> Result<(), Fault> {
     check_own_files(config)?;
     let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
-    let others = member_list::others(config);
-    let checks = others.iter().map(|url| check_other(config, &tls, url));
-    try_join_all(checks).await?;
+    check_others(config, &tls, &member_list::others(config)).await?;
 
     let directory = config.data_dir.join(DIRECTORY);
     RealDisk.create_dir(&directory)?;
@@ -116,6 +114,11 @@ fn check_own_files(config: &Config) -> Result<(), Fault> {
         )));
     }
     Ok(())
+}
+
+async fn check_others(config: &Config, tls: &Tls, urls: &[Url]) -> Result<(), Fault> {
+    let checks = urls.iter().map(|url| check_other(config, tls, url));
+    try_join_all(checks).await.map(drop)
 }
 
 /// Returns once the member at `url` answers that it has no data, or counts as lost.
@@ -184,7 +187,9 @@ async fn continue_alone(config: &Config, tls: &Tls) -> Result<Vec<Member>, Fault
         raise_revision: true,
         ..raft_options(config, InitialFlags::default())
     };
-    write_members(config, tls, options).await
+    let added = write_members(config, tls, options).await?;
+    force::save_recovery(&config.data_dir)?;
+    Ok(added)
 }
 
 /// `--recover-from`: restores the snapshot, and moves it into place in one step, because a waiting member starts as soon
@@ -230,6 +235,7 @@ async fn restore(config: &Config, tls: &Tls) -> Result<Vec<Member>, Fault> {
         added = write_members(config, tls, options).await?;
     }
 
+    force::save_recovery(&unfinished)?;
     RealDisk.rename(&unfinished.join("member"), &config.data_dir.join("member"))?;
     RealDisk.sync_dir(&config.data_dir)?;
     Ok(added)
@@ -252,39 +258,63 @@ fn read_snapshot(file: &Path, mut target: Restore) -> Result<(), Failure> {
     Ok(restored.map_err(Reason::from)?)
 }
 
-/// Runs the member without clients and peers, until its members are those that the flags describe. Returns the
-/// members that it has added.
+/// Runs the member without clients and peers, gives it the address in its flags, and adds the members that expect to be
+/// listed. Returns these.
 async fn write_members(
     config: &Config,
     tls: &Tls,
     mut options: Options,
 ) -> Result<Vec<Member>, Fault> {
-    options.initial.state = InitialState::Existing(None);
-    // The strict check rejects a second member that has not started.
+    // No limit may reject a change after the former members are removed.
     options.rules.strict = false;
+    options.rules.max_learners = usize::MAX;
+    options.initial.state = InitialState::Existing(None);
 
-    let check = |standing| ready(check_tls_flags(config, &standing));
-    let node = kv_raft::repair::start_if(options, environment(tls), check).await?;
-    let written = async {
-        let failed = || Fault::Stopped("cannot recover: cannot write the log".into());
-        node.founded().await.then_some(()).ok_or_else(failed)?;
-        for change in member_changes(config, &node) {
-            let change = MemberChange {
-                change: Some(change),
-                new_id: fastrand::u64(1..u64::MAX),
-                ..MemberChange::default()
-            };
-            let changed = node.change_members(change).await;
-            changed.map_err(|error| refusal(&format!("{error}; check --initial-cluster")))?;
-        }
-        let mut added = Vec::from_iter(node.cluster().members().cloned());
-        added.retain(|member| member.id != node.identity().member_id);
-        Ok(added)
+    let mut expected = Vec::new();
+    let check = async |standing: Standing| {
+        check_tls_flags(config, &standing)?;
+        expected = expected_members(config, &standing);
+
+        let asked = member_list::others(config);
+        let urls = expected.iter().flat_map(|member| &member.peer_urls);
+        let mut urls = Vec::from_iter(urls.flat_map(|url| Url::parse(url)));
+        urls.retain(|url| !asked.contains(url));
+        check_others(config, tls, &urls).await
     };
+    let node = kv_raft::repair::start_if(options, environment(tls), check).await?;
 
-    let added = written.await;
+    let written = change_members(config, &node, &expected).await;
     node.shutdown().await;
-    added
+    written.map(|()| expected)
+}
+
+async fn change_members(config: &Config, node: &Node, added: &[Member]) -> Result<(), Fault> {
+    let failed = || Fault::Stopped("cannot write the log; repeat this command".into());
+    node.founded().await.then_some(()).ok_or_else(failed)?;
+
+    let update = Change::Update(MemberUpdateRequest {
+        id: node.identity().member_id,
+        peer_urls: texts(&config.advertise_peer),
+    });
+    let has_address = config.explicit.advertise_peer || !config.host.is_empty();
+    let update = has_address.then_some((update, 0));
+    let additions = added.iter().map(|member| {
+        let request = MemberAddRequest {
+            peer_urls: member.peer_urls.clone(),
+            is_learner: member.is_learner,
+        };
+        (Change::Add(request), member.id)
+    });
+
+    for (change, new_id) in update.into_iter().chain(additions) {
+        let change = MemberChange {
+            change: Some(change),
+            new_id,
+            ..MemberChange::default()
+        };
+        node.change_members(change).await.map_err(|_| failed())?;
+    }
+    Ok(())
 }
 
 /// Fails if the other members use TLS and this command does not. It could then not find out that they still work.
@@ -300,43 +330,88 @@ fn check_tls_flags(config: &Config, standing: &Standing) -> Result<(), Fault> {
     ))
 }
 
-/// Returns the changes that give this member the address in its flags, and add the others of `--initial-cluster`.
-fn member_changes(config: &Config, node: &Node) -> Vec<Change> {
-    let texts = |urls: &[Url]| Vec::from_iter(urls.iter().map(Url::to_string));
-    let mut changes = Vec::new();
-
-    let has_address = config.explicit.advertise_peer || !config.host.is_empty();
-    if has_address {
-        changes.push(Change::Update(MemberUpdateRequest {
-            id: node.identity().member_id,
-            peer_urls: texts(&config.advertise_peer),
-        }));
+/// Returns the other members of a cluster without `--join`, each with a new ID.
+///
+/// The data comes first, because `--initial-cluster` lacks the members that were added after this one.
+fn expected_members(config: &Config, standing: &Standing) -> Vec<Member> {
+    if !config.join.is_empty() {
+        return Vec::new();
     }
 
-    for urls in member_list::other_founders(config).values() {
-        changes.push(Change::Add(MemberAddRequest {
-            peer_urls: texts(urls),
-            is_learner: false,
-        }));
+    let founders = member_list::other_founders(config).into_iter();
+    let founders = Vec::from_iter(founders.map(|(name, urls)| Member {
+        name,
+        peer_urls: texts(&urls),
+        ..Member::default()
+    }));
+    let members = standing.cluster.members().cloned();
+    let (own, stored): (Vec<_>, Vec<_>) =
+        members.partition(|member| member.id == standing.own.member_id);
+    let mut others = if stored.is_empty() {
+        founders.clone()
+    } else {
+        stored
+    };
+
+    // No two members may have the same URL.
+    let mut taken = texts(&config.advertise_peer);
+    taken.extend(own.into_iter().flat_map(|member| member.peer_urls));
+    others.retain(|member| {
+        let is_free = member.peer_urls.iter().all(|url| !taken.contains(url));
+        taken.extend(member.peer_urls.clone());
+        is_free
+    });
+
+    for member in &mut others {
+        member.id = fastrand::u64(1..u64::MAX);
+        // A member's name is stored only after its first start.
+        if member.name.is_empty() {
+            let mut listed = founders.iter();
+            let listed = listed.find(|founder| founder.peer_urls == member.peer_urls);
+            member.name = listed.map_or("NAME".into(), |founder| founder.name.clone());
+        }
     }
-    changes
+    others
+}
+
+fn texts(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(Url::to_string).collect()
 }
 
 /// Describes how the recovered cluster gets its other members.
 fn next_steps(config: &Config, added: &[Member]) -> String {
     let mut text = "Recovered. Watchers will read their keys again, because the revision is raised and the history is compacted.\n\
-        1. Start or restart this member with its usual command.\n"
+        1. Start or restart this member with its usual command, before any other.\n"
         .to_string();
-    if member_list::others(config).is_empty() {
+    if config.join.is_empty() && added.is_empty() {
         return text + "2. To add members:  docs/guides/members.md\n";
     }
 
     text += "2. On each other member, move the data directory aside. With their old data, they can form a second cluster.\n\
         3. Start them with their usual commands. They receive all data from this member.\n";
+    if added.is_empty() {
+        return text;
+    }
+
+    let own = Member {
+        name: config.name.clone(),
+        peer_urls: texts(&config.advertise_peer),
+        ..Member::default()
+    };
+    let entries = [&own].into_iter().chain(added).flat_map(|member| {
+        let urls = member.peer_urls.iter();
+        urls.map(|url| format!("{}={url}", member.name))
+    });
+    text += &format!(
+        "   A member that lists fewer members, or starts too early, can found an empty cluster. These flags prevent that, \
+         and can stay:\n   --initial-cluster={} --initial-cluster-state=existing\n",
+        quote_for_shell(&Vec::from_iter(entries).join(","))
+    );
+
     for member in added {
         text += &format!(
-            "If {} is gone for good, take it out of each --initial-cluster, and run:  kv member remove {:x}{}\n",
-            member.peer_urls.join(","),
+            "If {} is gone for good, take it out of that list, and run:  kv member remove {:x}{}\n",
+            member.name,
             member.id,
             greeting::connection_flags(config)
         );

@@ -129,7 +129,8 @@ impl Reachability {
         } else {
             format!(
                 "no quorum: writes and linearizable reads wait until more members are reachable. Start them: that loses \
-                 no write. Only if they are lost for good, run this once, as the user of this process:  {}",
+                 no write. Only if they are lost for good, run this once, with the user, directory and \
+                 environment of this process:  {}",
                 recover::command()
             )
         };
