@@ -1,5 +1,5 @@
 # What an operator does in a drill, on the machines of harness/machines.sh. A number N stands for the machine 10.0.0.N.
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2029,SC2034 # The drills use the variables, and commands are expanded here.
 
 ip link set lo up
 # An operator waits for no dead machine, and a slow answer is asked for again.
