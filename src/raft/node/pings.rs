@@ -69,7 +69,7 @@ impl Node {
                     let is_removed = self.cluster().is_removed(self.identity().member_id);
                     let is_paused = step_down.check(&self);
                     let is_steady = led && !is_removed && !is_paused;
-                    next = Instant::now() + if is_steady { Timing::PING } else { Timing::LEADERLESS_PING };
+                    next = Instant::now() + if is_steady { Timing::PING } else { self.timing().leaderless_ping() };
                     if !led && !self.stalls().is_slow() {
                         self.campaign(&mut campaigned).await;
                     }
