@@ -9,23 +9,19 @@
 //! openraft's timer. This happens when a cluster starts, and after a leader has become silent.
 //!
 //! A leader that begins a transfer accepts no more writes. If the target does not take over, the leader campaigns again.
+//!
+//! [`decide`] has the rules. This file asks the other members, and starts transfers and the election after a death.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::Ordering;
 
 use kv_api::error::{ApiError, Error, Unlisted};
-use kv_api::kvpb::{LogId, Ping, Pong};
-use kv_base::Uptime;
+use kv_api::kvpb::Ping;
 use kv_text as text;
-use openraft::ServerState;
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use openraft::vote::RaftLeaderId;
 use tracing::info;
 
-use super::Node;
+use super::{Node, decide};
 use crate::peers::link::{Answer, Ask};
 use crate::peers::wire::Lane;
 use crate::timing::Timing;
@@ -40,26 +36,13 @@ pub(crate) const MAX_LAG_ENTRIES: u64 = 1000;
 /// The same limit in bytes, because each entry can have megabytes.
 const MAX_LAG_BYTES: usize = 64 << 20;
 
-/// The order in which voters campaign: the most up-to-date log first, then the smaller ID.
-type Rank = ((u64, u64), Reverse<u64>);
-
-fn rank(id: u64, last: Option<LogId>) -> Rank {
-    let last = last.map_or((0, 0), |last| (last.term, last.index));
-    (last, Reverse(id))
-}
-
 impl Node {
     /// Returns all possible targets for a leadership transfer, the best one first. Empty unless this member leads.
     pub fn successors(&self) -> Vec<u64> {
         let own = self.0.identity.member_id;
-        let peers = &self.0.peers;
-        let progress: BTreeMap<u64, u64> = self.progress().into_iter().collect();
-        let voters = self.0.raft.voter_ids();
-        let mut others: Vec<u64> = voters
-            .filter(|id| *id != own && progress.contains_key(id) && peers.is_active(*id))
-            .collect();
-        others.sort_by_key(|id| Reverse((progress[id], *id)));
-        others
+        let mut voters = self.progress();
+        voters.retain(|&(id, _)| id != own && self.has_vote(id) && self.peers().is_active(id));
+        decide::successors(voters)
     }
 
     /// Transfers the leadership, and returns once this member knows that `to` leads. Must be called on the leader.
@@ -105,7 +88,8 @@ impl Node {
         let Ok(Answer::Pong(pong)) = asked.await else {
             return false;
         };
-        !pong.unfit && self.is_near_log_end(pong.last.unwrap_or_default().index)
+        let is_near = self.is_near_log_end(pong.last.unwrap_or_default().index);
+        decide::can_take_over(&pong, is_near)
     }
 
     /// Returns true if a member that has reached `index` can catch up with this member's log in a moment.
@@ -119,67 +103,6 @@ impl Node {
     pub(crate) async fn hand_over(&self, to: u64) -> Result<(), ApiError> {
         let asked = self.raft().trigger().transfer_leader(to).await;
         asked.map_err(|_| ApiError::Stopped)
-    }
-
-    /// Campaigns if a majority responds and this member has the highest rank. Called while there is no live leader.
-    /// `campaigned` is the time of the last attempt. Attempts are half an election timeout apart, or a whole timeout if
-    /// this member is already a candidate.
-    pub(crate) async fn campaign(&self, campaigned: &mut Option<Uptime>) {
-        if self.0.role.abstains.load(Ordering::Relaxed) {
-            return;
-        }
-
-        let now = self.clock().uptime();
-        let election = self.timing().election;
-
-        let contact = *self.0.role.contact.lock();
-        let contact = contact.filter(|(id, _)| *id == self.view().leader);
-        let silence = contact.map(|(_, at)| now.saturating_sub(at));
-        if silence.is_some_and(|silence| silence < self.timing().early_campaign()) {
-            return;
-        }
-
-        let state = self.raft().server_metrics().borrow_watched().state;
-        let pause = match state {
-            // A candidate waits longer before it campaigns again: votes take long on slow disks, and a new election
-            // would discard them.
-            ServerState::Candidate => election,
-            _ => election / 2,
-        };
-        if campaigned.is_some_and(|last| now.saturating_sub(last) < pause) {
-            return;
-        }
-
-        let own = self.identity().member_id;
-        let voters: Vec<u64> = self.raft().voter_ids().collect();
-        let mut reachable = self.peers().active();
-        // Do not count a silent leader as reachable, although it stays in the list of active peers until a ping times
-        // out.
-        let silent_leader = contact.map(|(id, _)| id);
-        reachable.retain(|(id, _)| voters.contains(id) && Some(*id) != silent_leader);
-
-        // Do not wait for a voter that will not campaign. While a cluster starts, a voter's report of whom it reaches is
-        // outdated too quickly, and two members would campaign at once.
-        let stays_out = |pong: &Pong| {
-            let reached = voters
-                .iter()
-                .filter(|id| **id == own || pong.reached.contains(id));
-            let is_isolated = (reached.count() + 1) * 2 <= voters.len();
-            pong.abstains || (is_isolated && silent_leader.is_some())
-        };
-        let mut rivals = reachable
-            .iter()
-            .filter(|(id, _)| !self.peers().reports(*id, stays_out));
-
-        let mine = rank(own, self.log_end());
-        let ranks_first = rivals.all(|(id, last)| rank(*id, *last) < mine);
-        let votes_with_others = voters.len() > 1 && voters.contains(&own);
-        let reaches_majority = (reachable.len() + 1) * 2 > voters.len();
-        if votes_with_others && ranks_first && reaches_majority {
-            *campaigned = Some(now);
-            // Campaign with a pre-vote. Voters that have had recent contact with a leader reject it.
-            let _ = self.raft().trigger().elect(true).await;
-        }
     }
 
     /// Called when the last connection from a member has closed.
@@ -200,8 +123,8 @@ impl Node {
 
         tokio::time::sleep(Timing::DELAY_PER_RANK * before).await;
         let vote = self.vote();
-        let still_follows = vote.is_committed() && *vote.leader_id().node_id() == gone;
-        if !still_follows || self.stalls().is_slow() {
+        let followed = vote.is_committed().then(|| *vote.leader_id().node_id());
+        if !decide::replaces_dead_leader(gone, followed, self.stalls().is_slow()) {
             return;
         }
 
@@ -232,12 +155,12 @@ impl Node {
         false
     }
 
-    /// Counts the voters with a higher rank than this member. `None` unless a majority has lost the leader, and no voter
-    /// that answers is still connected to it. An isolated member would otherwise depose a healthy leader on its return.
+    /// Pings the other voters until they confirm that the leader is gone, and returns how many of them campaign before
+    /// this member. `None` if they do not confirm it: see [`decide::voters_before`].
     pub(crate) async fn voters_before(&self, gone: u64) -> Option<u32> {
         let own = self.identity().member_id;
         let mut others: Vec<u64> = self.raft().voter_ids().collect();
-        let majority = others.len() / 2 + 1;
+        let voters = others.len();
         others.retain(|id| *id != own && *id != gone);
 
         for _ in 0..CHECKS {
@@ -258,14 +181,9 @@ impl Node {
             });
             let pongs: Vec<_> = pongs.collect();
 
-            let has_majority = pongs.len() + 1 >= majority;
-            let all_lost_leader = pongs.iter().all(|(_, pong)| pong.leader != gone);
-            if has_majority && all_lost_leader {
-                let mine = rank(own, self.log_end());
-                let before = pongs
-                    .iter()
-                    .filter(|(id, pong)| rank(*id, pong.last) > mine);
-                return Some(before.count() as u32);
+            let rank = decide::rank(own, self.log_end());
+            if let Some(before) = decide::voters_before(rank, gone, voters, &pongs) {
+                return Some(before);
             }
 
             tokio::time::sleep(Timing::DEATH_CHECK / CHECKS).await;

@@ -1,11 +1,12 @@
 //! [`Node`], the handle of a member, with its startup and shutdown.
 //!
-//! `calls` has proposals and reads, and `view` has the accessors. The other files have one concern each: a part
-//! with its own state, or a background task.
+//! `calls` has proposals and reads, `view` has the accessors, and `decide` has the rules that change the leader. The
+//! other files have one concern each: a part with its own state, or a background task.
 
 mod blocked;
 mod calls;
 mod components;
+mod decide;
 mod election;
 mod joins;
 mod leaders;

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 use super::Node;
-use super::step_down::StepDown;
+use super::decide::{self, Memory};
 use crate::apply::hashes;
 use crate::peers::link::{Answer, Ask, LinkError};
 use crate::peers::wire::Lane;
@@ -31,10 +31,7 @@ impl Node {
     /// Pings the other members until this member stops.
     pub(crate) async fn watch_peers(self) {
         let mut next = Instant::now();
-        let mut campaigned = None;
-        let mut step_down = StepDown::default();
-        // The term in which the last round of pings saw a leader.
-        let mut led_in = None;
+        let mut memory = Memory::default();
         let mut views = self.leadership();
         let mut asked = BTreeSet::new();
         let mut logged_faults = BTreeSet::new();
@@ -56,23 +53,13 @@ impl Node {
                 () = self.peers().changed.notified() => next = Instant::now(),
                 Ok(()) = views.changed() => next = Instant::now(),
                 () = tokio::time::sleep_until(next) => {
-                    let view = self.view();
-                    let term = view.term;
-                    let led = view.is_live;
-                    // If the leader has gone with its term, an election is in progress, usually for a transfer. A
-                    // campaign would disrupt it, so pause as after one of this member.
-                    let before = std::mem::replace(&mut led_in, led.then_some(term));
-                    if !led && before.is_some_and(|before| before < term) {
-                        campaigned = Some(self.clock().uptime());
-                    }
+                    let evidence = self.evidence();
+                    let decision = decide::after_pings(&mut memory, &evidence);
 
                     let is_removed = self.cluster().is_removed(self.identity().member_id);
-                    let is_paused = step_down.check(&self);
-                    let is_steady = led && !is_removed && !is_paused;
+                    let is_steady = evidence.view.is_live && !is_removed && !decision.pauses;
                     next = Instant::now() + if is_steady { Timing::PING } else { self.timing().leaderless_ping() };
-                    if !led && !self.stalls().is_slow() {
-                        self.campaign(&mut campaigned).await;
-                    }
+                    self.carry_out(decision, &evidence).await;
 
                     self.log_foreign();
                     let others = self.others();

@@ -176,7 +176,7 @@ impl Node {
             abstains: self.0.role.abstains.load(Ordering::Relaxed),
             disk_low: self.is_disk_low(),
             // A slow member reports it before it counts as stalled, so that a leader with the same delay stays.
-            unfit: self.stalls().is_slow() || stalls::unfit_reason(self).is_some(),
+            unfit: self.stalls().is_slow() || stalls::is_unfit(self),
         }
     }
 

@@ -21,7 +21,7 @@ use tracing::{error, info, warn};
 
 use super::Node;
 use super::blocked::{self, Blocked};
-use super::election::MAX_LAG_ENTRIES;
+use super::decide::{self, Fitness};
 use crate::timing::Timing;
 
 /// A process that uses this much CPU time between two checks is computing. Heartbeats alone take far less.
@@ -253,19 +253,18 @@ pub(super) fn watch(node: &Node) {
     tasks.spawn_on("stalls", &node.threads().monitor, check);
 }
 
-/// Returns why this member would delay writes as the leader. `None` if it is fit.
-pub(super) fn unfit_reason(node: &Node) -> Option<&'static str> {
-    if node.is_disk_low() {
-        Some("the disk of this leader is nearly full")
-    } else if node.tables().damage().is_some() {
-        // Such a leader cannot send a snapshot.
-        Some("this leader's data is damaged")
-    } else if node.log().committed() > node.state().index() + MAX_LAG_ENTRIES {
-        // Elections compare only logs. A leader applies its backlog first, and the writes of all members wait for that.
-        Some("this leader has many entries left to apply")
-    } else {
-        node.stall().map(|_| "this leader is stalled")
+fn fitness(node: &Node) -> Fitness {
+    Fitness {
+        is_disk_low: node.is_disk_low(),
+        is_damaged: node.tables().damage().is_some(),
+        unapplied: node.log().committed().saturating_sub(node.state().index()),
+        is_stalled: node.stall().is_some(),
     }
+}
+
+/// Returns true if this member would delay writes as the leader.
+pub(super) fn is_unfit(node: &Node) -> bool {
+    decide::unfit_reason(fitness(node)).is_some()
 }
 
 /// Transfers the leadership to a fit voter whenever this member is unfit.
@@ -273,15 +272,13 @@ pub(super) async fn transfer_when_unfit(node: Node) {
     let mut transferred: Option<Uptime> = None;
     loop {
         tokio::time::sleep(Timing::CHECK).await;
-
-        // A stall needs no pause between transfers: `is_prepared` rejects a stalled successor.
-        let now = node.clock().uptime();
-        let is_recent = |last| now.saturating_sub(last) < node.timing().between_transfers();
-        let pauses = transferred.is_some_and(is_recent) && node.stall().is_none();
-        if pauses || !node.leads() {
+        if !node.leads() {
             continue;
         }
-        let Some(reason) = unfit_reason(&node) else {
+
+        let now = node.clock().uptime();
+        let since_transfer = transferred.map(|last| now.saturating_sub(last));
+        let Some(reason) = decide::hands_over(fitness(&node), since_transfer, node.timing()) else {
             continue;
         };
 

@@ -162,11 +162,16 @@ impl Peers {
         self.is(id, |peer| peer.active_since.is_some() && fact(&peer.pong))
     }
 
-    pub(super) fn has_answered_within(&self, id: u64, limit: Duration, now: Uptime) -> bool {
-        self.is(id, |peer| {
-            peer.answered
-                .is_some_and(|at| now.saturating_sub(at) < limit)
-        })
+    /// Returns the member's response to the last ping. `None` if that ping has failed.
+    pub(super) fn pong(&self, id: u64) -> Option<Pong> {
+        let peers = self.known.lock();
+        let peer = peers.get(&id)?;
+        peer.active_since.map(|_| peer.pong.clone())
+    }
+
+    /// Returns when the member last responded to a ping.
+    pub(super) fn last_answer(&self, id: u64) -> Option<Uptime> {
+        self.known.lock().get(&id)?.answered
     }
 
     /// Returns true if all pings to the member have succeeded for [`SETTLED_AFTER`].
