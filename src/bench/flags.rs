@@ -145,6 +145,10 @@ pub(crate) struct Global {
     /// The command that deletes the keys which the load leaves. The report of `kv bench` ends with it.
     #[arg(skip)]
     pub(crate) deletion: OnceCell<String>,
+
+    /// True if the range of that command is not reserved for `kv bench`.
+    #[arg(skip)]
+    pub(crate) has_short_mark: Cell<bool>,
 }
 
 /// What a report looks like.
@@ -199,6 +203,7 @@ impl Global {
         let names = KeyNames::new(self.voice, prefix, size, count);
         if self.voice == Voice::Own {
             self.deletion.get_or_init(|| names.deletion(0, count - 1));
+            self.has_short_mark.set(count > 1 && names.has_short_mark());
         }
         names
     }

@@ -165,6 +165,10 @@ impl KeyNames {
         key
     }
 
+    pub(crate) fn has_short_mark(&self) -> bool {
+        !self.start.ends_with(MARK)
+    }
+
     fn unpadded(&self, n: u64) -> Vec<u8> {
         let places = (0..self.digits).rev();
         let digits = places.map(|place| DIGITS[(n / BASE.pow(place) % BASE) as usize]);
