@@ -82,7 +82,7 @@ impl Plan {
             .await?;
 
         let settings = context.settings()?.clone();
-        let cluster = Cluster::sample(&settings.config, &[]).await;
+        let cluster = Cluster::sample(&settings.config, None).await;
         cluster.require_members()?;
         if cluster.runs_kv() {
             let text =

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_api::etcdserverpb::Member;
 use kv_client::history::Keys;
 use kv_client::{Client, Config};
 use serde::Deserialize;
@@ -109,8 +108,8 @@ pub(crate) struct Call {
     /// The gRPC client for this API call. Both `client` and `config` carry the user's credentials.
     pub(crate) client: Client,
     pub(crate) config: Config,
-    /// The members of the console's last survey.
-    pub(crate) known_members: Vec<Member>,
+    /// From the console's last survey.
+    pub(crate) known: kv_doctor::Known,
     pub(crate) connection_flags: String,
     pub(crate) is_writable: bool,
     pub(crate) charts: Arc<Charts>,

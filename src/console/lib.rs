@@ -137,10 +137,10 @@ impl Console {
 
     /// Asks all members, for the charts and to choose the endpoints of the shared client.
     pub async fn survey(&self) {
-        let known = self.cluster.lock().members.clone();
+        let known = self.cluster.lock().known.clone();
         let survey = Survey {
             depth: Depth::Metrics,
-            known: &known,
+            known: Some(&known),
             ..Survey::default()
         };
         let ask = async |config: &Config| survey.run(&with_short_timeout(config)).await;
@@ -217,11 +217,11 @@ impl Console {
         }
 
         let params = Params::parse(&read_body(body).await?)?;
-        let known_members = self.cluster.lock().members.clone();
+        let known = self.cluster.lock().known.clone();
         let call = Call {
             params,
             client: self.client(),
-            known_members,
+            known,
             config: self.config.clone(),
             connection_flags: self.connection_flags.clone(),
             is_writable: self.is_writable,

@@ -7,7 +7,7 @@ use kv_api::etcdserverpb::{AlarmRequest, CompactionRequest, Member, MoveLeaderRe
 use kv_api::fence::Fence;
 use kv_api::kvpb::RevisionAtRequest;
 use kv_client::{Client, Config};
-use kv_doctor::{Cluster, MemberProbe, Survey, with_short_timeout};
+use kv_doctor::{Cluster, Known, MemberProbe, Survey, with_short_timeout};
 use serde_json::{Value, json};
 
 use super::access::check_login;
@@ -22,14 +22,14 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// rejects the credentials.
 async fn query(
     call: &Call,
-    ask: impl AsyncFn(&Config, &[Member]) -> Cluster,
+    ask: impl AsyncFn(&Config, Option<&Known>) -> Cluster,
 ) -> Result<(Cluster, Config)> {
     if let Err(error) = check_login(&call.client).await
         && error.code == Code::Login
     {
         return Err(error);
     }
-    let ask = async |config: &Config| ask(config, &call.known_members).await;
+    let ask = async |config: &Config| ask(config, Some(&call.known)).await;
     Ok(ask_with_token(&call.client, &call.config, ask).await)
 }
 

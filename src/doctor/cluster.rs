@@ -18,7 +18,7 @@ use kv_net::tls::Summary;
 use kv_net::{Address, Dialer, Target, Url, tls};
 
 use crate::survey::{
-    Depth, REQUEST_TIMEOUT, SAMPLE_INTERVAL, Survey, timed_read, with_short_timeout,
+    Depth, Known, REQUEST_TIMEOUT, SAMPLE_INTERVAL, Survey, timed_read, with_short_timeout,
 };
 
 /// Timeout for a hash request, for which the member reads all of its data.
@@ -81,6 +81,8 @@ pub struct Cluster {
     /// The member list of the server with the newest data.
     pub members: Vec<Member>,
     pub nodes: Vec<MemberProbe>,
+    /// For the next survey of a tool that keeps running.
+    pub known: Known,
     /// The endpoints that are proxies. Their status and metrics belong to arbitrary members.
     pub proxies: Vec<MemberProbe>,
     pub alarms: Vec<AlarmMember>,
@@ -408,9 +410,9 @@ impl Cluster {
             .collect()
     }
 
-    /// Fetches status, metrics and alarms. This is cheap, so it can run every second. `known` has the members of the
+    /// Fetches status, metrics and alarms. This is cheap, so it can run every second. `known` comes from the
     /// previous sample.
-    pub async fn sample(config: &Config, known: &[Member]) -> Cluster {
+    pub async fn sample(config: &Config, known: Option<&Known>) -> Cluster {
         let survey = Survey {
             depth: Depth::Metrics,
             has_rates: true,
@@ -439,7 +441,7 @@ impl Cluster {
     }
 
     /// Fetches status, metrics, alarms, auth status and the dominant key prefix, and tries a read at each member.
-    pub async fn inspect(config: &Config, known: &[Member]) -> Cluster {
+    pub async fn inspect(config: &Config, known: Option<&Known>) -> Cluster {
         let survey = Survey {
             depth: Depth::Health,
             has_rates: true,

@@ -19,7 +19,7 @@ pub use explain::{explain, flags_for_repairs};
 use kv_cmdline::Failure;
 pub use load::Load;
 pub use rules::{Finding, Level, add_flags, examine, to_json};
-pub use survey::{Depth, Scope, Survey, probe, with_short_timeout};
+pub use survey::{Depth, Known, Scope, Survey, probe, with_short_timeout};
 
 /// Returns the error of a command that is about members, and has reached a proxy at `endpoints`.
 pub fn behind_proxy(endpoints: &[String]) -> Failure {

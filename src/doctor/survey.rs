@@ -58,8 +58,33 @@ pub struct Survey<'a> {
     pub scope: Scope,
     /// Whether to take a second sample of the metrics, for rates. That takes a second.
     pub has_rates: bool,
-    /// The members of an earlier survey. They are asked too, so that a tool goes on if its endpoints die.
-    pub known: &'a [Member],
+    pub known: Option<&'a Known>,
+}
+
+/// What an earlier survey has found. Its members are asked too, so that a tool goes on if its endpoints die.
+#[derive(Clone, Debug, Default)]
+pub struct Known {
+    members: Vec<Member>,
+    /// The ID and the incarnation of the cluster at the named endpoints.
+    identity: Option<(u64, Option<String>)>,
+}
+
+impl Known {
+    /// Returns true if the server has answered for another cluster.
+    fn excludes(&self, node: &MemberProbe) -> bool {
+        match (&self.identity, identity(node)) {
+            (Some((id, Some(ours))), Some((other, Some(theirs)))) => {
+                *id != other || *ours != theirs
+            }
+            (Some((id, _)), Some((other, _))) => *id != other,
+            _ => false,
+        }
+    }
+}
+
+fn identity(node: &MemberProbe) -> Option<(u64, Option<String>)> {
+    let header = node.status.as_ref()?.header?;
+    Some((header.cluster_id, node.incarnation.clone()))
 }
 
 impl Survey<'_> {
@@ -85,14 +110,21 @@ impl Survey<'_> {
             tokio::join!(self.examine(node, client, config), join_all(listed))
         };
 
-        let first = named.cloned().chain(new_urls(self.known));
+        let known = self.known.cloned().unwrap_or_default();
+        let first = named.cloned().chain(new_urls(&known.members));
         let found = join_all(first.map(ask_with_listed)).await;
         let (mut nodes, listed): (Vec<_>, Vec<_>) = found.into_iter().unzip();
         nodes.extend(listed.into_iter().flatten());
-        self.assemble(nodes)
+        Self::assemble(nodes, known)
     }
 
-    fn assemble(self, mut nodes: Vec<MemberProbe>) -> Cluster {
+    fn assemble(mut nodes: Vec<MemberProbe>, mut known: Known) -> Cluster {
+        // A listed URL can lead to another cluster, as `localhost` does behind a tunnel. If the named endpoints die, that
+        // cluster must not take their place: the console would write to it.
+        match nodes.iter().filter(|node| node.is_named).find_map(identity) {
+            Some(identity) => known.identity = Some(identity),
+            None => nodes.retain(|node| !known.excludes(node)),
+        }
         let proxies = nodes.extract_if(.., |node| node.is_proxy).collect();
 
         let urls = |members: &[Member]| {
@@ -104,7 +136,7 @@ impl Survey<'_> {
             let status = node.status.as_ref();
             status.map(|status| (status.raft_term, status.raft_applied_index))
         });
-        let members = newest.map_or(self.known, |node| &node.members).to_vec();
+        let members = newest.map_or(&known.members, |node| &node.members).clone();
 
         let mut advertised = urls(&members);
         advertised.extend(nodes.iter().flat_map(|node| urls(&node.members)));
@@ -126,7 +158,9 @@ impl Survey<'_> {
             cluster.members.clear();
             cluster.nodes.retain(|node| node.is_named);
         }
-        cluster
+
+        known.members.clone_from(&cluster.members);
+        Cluster { known, ..cluster }
     }
 
     /// Returns the configuration that decides about the credentials and the timeout for `endpoint`.
@@ -452,4 +486,48 @@ pub(crate) async fn timed_read(client: &Client) -> kv_client::Result<Duration> {
     let start = Instant::now();
     probe(client).await?;
     Ok(start.elapsed())
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_api::etcdserverpb::{ResponseHeader, StatusResponse};
+
+    use super::*;
+
+    /// A server that lists one member at `listed:1`.
+    fn server(endpoint: &str, cluster_id: u64, incarnation: &str) -> MemberProbe {
+        let header = ResponseHeader {
+            cluster_id,
+            ..ResponseHeader::default()
+        };
+        MemberProbe {
+            endpoint: endpoint.into(),
+            is_named: endpoint == "named:1",
+            incarnation: Some(incarnation.into()),
+            status: Some(StatusResponse {
+                header: Some(header),
+                ..StatusResponse::default()
+            }),
+            members: vec![Member {
+                client_urls: vec!["listed:1".into()],
+                ..Member::default()
+            }],
+            ..MemberProbe::default()
+        }
+    }
+
+    #[test]
+    fn only_a_member_of_the_same_cluster_replaces_a_dead_endpoint() {
+        for (cluster_id, incarnation, is_used) in [(1, "a", true), (1, "b", false), (2, "a", false)]
+        {
+            let listed = || server("listed:1", cluster_id, incarnation);
+            let mut cluster =
+                Survey::assemble(vec![server("named:1", 1, "a"), listed()], Known::default());
+
+            for _ in 0..2 {
+                cluster = Survey::assemble(vec![listed()], cluster.known);
+                assert_eq!(cluster.alive().count(), usize::from(is_used));
+            }
+        }
+    }
 }

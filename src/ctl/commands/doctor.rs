@@ -31,7 +31,7 @@ impl Doctor {
         }
 
         let bar = progress::time(context.voice, "checking the members".into());
-        let mut cluster = Cluster::inspect(&config, &[]).await;
+        let mut cluster = Cluster::inspect(&config, None).await;
         bar.set_message("comparing their data");
         cluster.compare(&config).await;
         bar.finish_and_clear();

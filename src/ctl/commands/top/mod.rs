@@ -11,12 +11,11 @@ use std::io::BufRead;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use kv_api::etcdserverpb::Member;
 use kv_client::Config;
 use kv_cmdline::modes::{self, SavedModes};
 use kv_cmdline::terminal::{Colour, Terminal};
 use kv_cmdline::{Failure, Format, terminal};
-use kv_doctor::{Cluster, logged_in};
+use kv_doctor::{Cluster, Known, logged_in};
 use kv_online::Context;
 use kv_runtime::blocking::blocking;
 use kv_runtime::interrupt;
@@ -71,7 +70,7 @@ impl Top {
         let fits_screen = matches!(context.format()?, Format::Simple | Format::Table);
         let is_live = fits_screen && terminal.is_some() && context.is_interactive();
         if !is_live {
-            let cluster = Cluster::sample(&logged_in(&config).await, &[]).await;
+            let cluster = Cluster::sample(&logged_in(&config).await, None).await;
             if changes.is_none() {
                 cluster.require_members()?;
             }
@@ -105,7 +104,7 @@ impl Top {
         let mut login = None;
         let mut cluster = Cluster::default();
         loop {
-            (cluster, login) = poll(config, login, &cluster.members).await;
+            (cluster, login) = poll(config, login, &cluster.known).await;
             match changes {
                 Some(changes) => changes
                     .client
@@ -159,13 +158,13 @@ fn draw(sheets: &[Sheet], terminal: Option<Terminal>) -> String {
 ///
 /// Also returns the login to reuse in the next poll. Returns no login if a member did not answer, because a member that
 /// restarts forgets the token.
-async fn poll(config: &Config, login: Option<Login>, known: &[Member]) -> (Cluster, Option<Login>) {
+async fn poll(config: &Config, login: Option<Login>, known: &Known) -> (Cluster, Option<Login>) {
     let login = match login.filter(|(_, at)| at.elapsed() < LOGIN_INTERVAL) {
         Some(login) => login,
         None => (logged_in(config).await, Instant::now()),
     };
 
-    let cluster = Cluster::sample(&login.0, known).await;
+    let cluster = Cluster::sample(&login.0, Some(known)).await;
     if cluster.alive().next().is_none() {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
