@@ -219,7 +219,7 @@ fn run_without_loss(fixture: &Fixture, server: &Server, command: &str) {
     let before = contents(&home);
     fixture.sh(command);
 
-    let after = Vec::from_iter(contents(&home).into_iter().map(|(_, bytes)| bytes));
+    let after = Vec::from_iter(contents(&home).into_values());
     for (path, bytes) in before {
         assert!(after.contains(&bytes), "{command} loses {path:?}");
     }
