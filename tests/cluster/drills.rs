@@ -103,6 +103,14 @@ drills! {
         remedy: "logs 1 ' --recover'; paste_on 1 1.log recover; write 1 recovered; start 2 3",
         keeps: "before last recovered",
     },
+    founders_are_replaced_at_new_addresses: Drill {
+        fault: "cluster $founders; lose_machine 2 3",
+        health: 1,
+        doctor: "--recover",
+        remedy: "crash 1; flags=--initial-cluster=m1=http://10.0.0.1:2380,m4=http://10.0.0.4:2380; once 1 --recover
+            start 1; write 1 recovered; start 4; ETCDCTL_ENDPOINTS=10.0.0.1:2379,10.0.0.4:2379",
+        keeps: "before recovered",
+    },
     first_member_lists_only_itself: Drill {
         fault: "cluster $founders; for n in 1 2 3; do stop $n; done; flags=",
         health: 1,
@@ -132,7 +140,7 @@ drills! {
         health: 1,
         doctor: "--recover",
         remedy: "once 1 --recover; cp printed steps; ETCDCTL_ENDPOINTS=10.0.0.1:2379
-            for n in 2 3; do grep -F \"m$n is gone\" steps >step; await ssh 10.0.0.1 \"$(suggestion step remove)\"; done",
+            for n in 2 3; do grep -F \"$n:2380 is gone\" steps >step; await ssh 10.0.0.1 \"$(suggestion step remove)\"; done",
         keeps: "before",
     },
     old_member_returns_after_a_recovery: Drill {

@@ -275,10 +275,14 @@ async fn write_members(
         check_tls_flags(config, &standing)?;
         expected = expected_members(config, &standing);
 
+        // Unlike `--join`, `--initial-cluster` may lack members.
         let asked = member_list::others(config);
-        let urls = expected.iter().flat_map(|member| &member.peer_urls);
+        let former = standing.cluster.members();
+        let former =
+            former.filter(|member| config.join.is_empty() && member.id != standing.own.member_id);
+        let urls = former.flat_map(|member| &member.peer_urls);
         let mut urls = Vec::from_iter(urls.flat_map(|url| Url::parse(url)));
-        urls.retain(|url| !asked.contains(url));
+        urls.retain(|url| !asked.contains(url) && !config.advertise_peer.contains(url));
         check_others(config, tls, &urls).await
     };
     let node = kv_raft::repair::start_if(options, environment(tls), check).await?;
@@ -332,7 +336,8 @@ fn check_tls_flags(config: &Config, standing: &Standing) -> Result<(), Fault> {
 
 /// Returns the other members of a cluster without `--join`, each with a new ID.
 ///
-/// The data comes first, because `--initial-cluster` lacks the members that were added after this one.
+/// These are the members in the data, because `--initial-cluster` lacks those that were added after this one. But if that
+/// flag has an address that the data lacks, the operator has listed new machines.
 fn expected_members(config: &Config, standing: &Standing) -> Vec<Member> {
     if !config.join.is_empty() {
         return Vec::new();
@@ -347,10 +352,17 @@ fn expected_members(config: &Config, standing: &Standing) -> Vec<Member> {
     let members = standing.cluster.members().cloned();
     let (own, stored): (Vec<_>, Vec<_>) =
         members.partition(|member| member.id == standing.own.member_id);
-    let mut others = if stored.is_empty() {
-        founders.clone()
-    } else {
+    let is_known = |founder: &Member| {
+        let mut urls = stored
+            .iter()
+            .chain(&own)
+            .flat_map(|member| &member.peer_urls);
+        urls.any(|url| founder.peer_urls.contains(url))
+    };
+    let mut others = if !stored.is_empty() && founders.iter().all(is_known) {
         stored
+    } else {
+        founders.clone()
     };
 
     // No two members may have the same URL.
@@ -362,13 +374,13 @@ fn expected_members(config: &Config, standing: &Standing) -> Vec<Member> {
         is_free
     });
 
-    for member in &mut others {
+    for (member, number) in others.iter_mut().zip(1..) {
         member.id = fastrand::u64(1..u64::MAX);
         // A member's name is stored only after its first start.
         if member.name.is_empty() {
             let mut listed = founders.iter();
             let listed = listed.find(|founder| founder.peer_urls == member.peer_urls);
-            member.name = listed.map_or("NAME".into(), |founder| founder.name.clone());
+            member.name = listed.map_or(format!("NAME_{number}"), |founder| founder.name.clone());
         }
     }
     others
@@ -384,7 +396,10 @@ fn next_steps(config: &Config, added: &[Member]) -> String {
         1. Start or restart this member with its usual command, before any other.\n"
         .to_string();
     if config.join.is_empty() && added.is_empty() {
-        return text + "2. To add members:  docs/guides/members.md\n";
+        return text
+            + "2. If the cluster had other members, stop them, and move their data directories aside. With their old \
+               data, they are a second cluster.\n\
+               3. To add members:  docs/guides/members.md\n";
     }
 
     text += "2. On each other member, move the data directory aside. With their old data, they can form a second cluster.\n\
@@ -411,7 +426,7 @@ fn next_steps(config: &Config, added: &[Member]) -> String {
     for member in added {
         text += &format!(
             "If {} is gone for good, take it out of that list, and run:  kv member remove {:x}{}\n",
-            member.name,
+            member.peer_urls.join(","),
             member.id,
             greeting::connection_flags(config)
         );
