@@ -135,6 +135,15 @@ drills! {
         remedy: "once 1 --recover-from=../backup.db; start_with 1 --force-new-cluster; write 1 restored; start 2 3",
         keeps: "before restored",
     },
+    three_members_are_restored_beside_a_forgotten_force_flag: Drill {
+        fault: "cluster $founders; await kv snapshot save backup.db --endpoints=10.0.0.1:2379; lose_disk 1 2 3",
+        health: 1,
+        doctor: "10.0.0.1",
+        remedy: "for n in 1 2 3; do
+                kv restore backup.db --name=m$n --data-dir=10.0.0.$n/data --initial-advertise-peer-urls=http://10.0.0.$n:2380 $founders
+            done; start_with 1 --force-new-cluster; logs 1 'no quorum'; start 2 3",
+        keeps: "before",
+    },
     founders_are_gone_for_good: Drill {
         fault: "cluster $founders; lose_machine 2 3",
         health: 1,
