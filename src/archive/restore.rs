@@ -17,8 +17,8 @@ use super::{Archive, Error, Location, Result, format_time, now_ms, status};
 
 /// Write a snapshot of the latest or of an earlier moment
 ///
-/// Restore each member from this file with `kv utl snapshot restore`. Its directory needs space for three times the
-/// database.
+/// Restore the cluster from this file with `kv server --recover-from=FILE`. The file's directory needs space for three
+/// times the database.
 #[derive(Debug, Args)]
 #[command(override_usage = "restore <url> <filename> [options]")]
 pub(super) struct Restore {

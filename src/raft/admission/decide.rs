@@ -172,7 +172,8 @@ pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
         (Empty, New, OtherToken(_)) => Stop(OTHER_TOKEN.into()),
         (Empty, New, NotListed(why)) => Stop(why.map(|why| format!(
             "the cluster of this member runs already, but cannot be joined: {why}. Start this member with an \
-             --initial-cluster that lists all members which \"member list\" shows. If this is to be a new cluster, stop \
+             --initial-cluster that lists all members which \"member list\" shows. If this member is not among them, \
+             first add it with \"member add\". If this is to be a new cluster, stop \
              the members of the other one, or remove this member there with \"member remove\""
         ))),
 

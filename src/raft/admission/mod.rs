@@ -324,11 +324,21 @@ impl Admission<'_> {
 /// Waits until another member answers.
 async fn find_with_retries(port: &dyn PeerPort) -> Result<KnownMember, Reason> {
     let until = Instant::now() + FIND_TIMEOUT;
-    let mut found = Err("the other members do not answer".into());
+    let mut log_at = Instant::now() + LOG_INTERVAL;
+    let mut found: Result<_, Reason> = Err("the other members do not answer".into());
     while let Ok(answer) = timeout_at(until, port.find()).await {
         found = answer;
         if found.is_ok() || Instant::now() + FIND_PAUSE >= until {
             break;
+        }
+        if let Err(reason) = &found
+            && Instant::now() >= log_at
+        {
+            log_at += LOG_INTERVAL;
+            warn!(
+                reason = reason.text,
+                "cannot join the cluster yet; trying again"
+            );
         }
         sleep(FIND_PAUSE).await;
     }

@@ -186,7 +186,8 @@ impl Node {
                 "foreign-members" = ?raw(members),
                 "refusing members of another cluster: they have another --initial-cluster-token, a backup was restored, \
                  this cluster was recovered, or members were started without their data. The refused members may have \
-                 the only copy of some writes. {JOIN_AGAIN}"
+                 the only copy of some writes. If they have a leader too, there are two clusters: stop the clients, and keep \
+                 the one that `kv doctor --endpoints=ALL_MEMBERS` shows to have your data. {JOIN_AGAIN}"
             );
         }
         error!(

@@ -544,7 +544,8 @@ async fn wait_for_signal_or_removal(
                 "local-member-id" = format!("{:x}", node.identity().member_id),
                 "the member has been permanently removed from the cluster"
             );
-            warn!("data-dir used by this member must be removed");
+            warn!(
+    "data-dir used by this member must be removed; move it aside until the cluster has all data that you need");
             if founds_alone(&member.config) {
                 warn!(
                     "before you start this member again, add --join with the addresses of the other members: without \

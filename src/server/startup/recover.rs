@@ -160,8 +160,9 @@ async fn check_other(config: &Config, tls: &Tls, url: &Url) -> Result<(), Fault>
     };
 
     Err(Fault::CannotJoin(reason!(
-        "cannot recover: the member at {url} {problem}; if its data is older or not needed, stop it, move its data \
-         directory aside, and repeat this command. Otherwise keep that member: it may have writes that this one lacks"
+        "cannot recover: the member at {url} {problem}; if the cluster has a leader, there is nothing to recover. \
+         Otherwise that member may have writes that this one lacks. Only if its data is older or not needed, stop it, move \
+         its data directory aside, and repeat this command"
     )))
 }
 
@@ -169,7 +170,8 @@ async fn check_other(config: &Config, tls: &Tls, url: &Url) -> Result<(), Fault>
 async fn continue_alone(config: &Config, tls: &Tls) -> Result<Vec<Member>, Fault> {
     if let Err(Fault::InUse(_)) = disk::lock_dir(&config.data_dir.join("member")) {
         kv_cmdline::remark(format_args!(
-            "Waiting up to {} for this member's running process, which closes its files if it has no leader.",
+            "Waiting up to {} for this member's running process, which closes its files if it has no leader. If it has \
+             one, there is nothing to recover.",
             format_duration(CLOSE_TIMEOUT)
         ));
     }
