@@ -69,11 +69,7 @@ pub(crate) async fn reverse_lookup(address: IpAddr) -> io::Result<Vec<String>> {
     }
 
     let answer = query_servers(&servers, &reverse(address), PTR).await?;
-    let names = read(&answer).into_iter().flatten();
-    let names = names.filter(|record| record.kind == PTR);
-    Ok(names
-        .filter_map(|record| Some(name(&answer, record.at)?.0))
-        .collect())
+    ptr_names(&answer).ok_or_else(invalid)
 }
 
 /// The SRV records of a service such as `_etcd-server._tcp.example.com`, in the order in which to try them.
@@ -90,12 +86,7 @@ pub fn arrange(records: &mut [SrvRecord]) {
 
 async fn srv_records_from(servers: &[SocketAddr], service: &str) -> io::Result<Vec<SrvRecord>> {
     let answer = query_servers(servers, service, SRV).await?;
-    let records = read(&answer).into_iter().flatten();
-    let records = records.filter(|record| record.kind == SRV);
-    let records: Vec<SrvRecord> = records
-        .filter_map(|record| srv_record(&answer, record.at))
-        .collect();
-
+    let records = srv_records(&answer).ok_or_else(invalid)?;
     if records.is_empty() {
         Err(io::Error::new(io::ErrorKind::NotFound, "no such host"))
     } else {
@@ -193,7 +184,6 @@ async fn query(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
         answer = query_over_tcp(server, question).await?;
     }
 
-    let invalid = || io::Error::new(io::ErrorKind::InvalidData, "invalid DNS response");
     match number(&answer, 2).ok_or_else(invalid)? & RESPONSE_CODE {
         NO_ERROR | NO_SUCH_NAME if read(&answer).is_some() => Ok(answer),
         NO_ERROR | NO_SUCH_NAME => Err(invalid()),
@@ -201,6 +191,10 @@ async fn query(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
             "name server {server} failed with response code {code}"
         ))),
     }
+}
+
+fn invalid() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "invalid DNS response")
 }
 
 async fn query_over_tcp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
@@ -283,6 +277,19 @@ fn read(bytes: &[u8]) -> Option<Vec<Record>> {
     Some(records)
 }
 
+fn ptr_names(bytes: &[u8]) -> Option<Vec<String>> {
+    let records = read(bytes)?.into_iter().filter(|record| record.kind == PTR);
+    records
+        .map(|record| Some(name(bytes, record.at)?.0))
+        .collect()
+}
+
+/// Returns `None` if any record is malformed. If it were skipped, a new cluster would start without that member.
+fn srv_records(bytes: &[u8]) -> Option<Vec<SrvRecord>> {
+    let records = read(bytes)?.into_iter().filter(|record| record.kind == SRV);
+    records.map(|record| srv_record(bytes, record.at)).collect()
+}
+
 fn srv_record(bytes: &[u8], at: usize) -> Option<SrvRecord> {
     Some(SrvRecord {
         priority: number(bytes, at)?,
@@ -304,6 +311,10 @@ fn name(bytes: &[u8], mut at: usize) -> Option<(String, usize)> {
                 let part = bytes.get(at + 1..at + 1 + length)?;
                 text.push_str(std::str::from_utf8(part).ok()?);
                 text.push('.');
+                // A dot within a label would turn it into two labels of another name.
+                if part.contains(&b'.') || text.len() >= MAX_NAME_BYTES {
+                    return None;
+                }
                 at += 1 + length;
             }
             192.. => {
@@ -351,6 +362,24 @@ mod tests {
         }
         let circle = [&asked[..12], &[192, 12]].concat();
         assert!(read(&circle).is_none());
+    }
+
+    #[test]
+    fn one_invalid_name_fails_the_whole_lookup() {
+        let asked = question(7, "_e._tcp.x", SRV).expect("a question");
+        let count = |target: &[u8]| {
+            let numbers = b"\0\x0a\0\x05\x09\x4b";
+            let records = [b"\x02m1\0", target].map(|name| [numbers, name].concat());
+            let answer = answer(&asked, SRV, &[&records[0], &records[1]]);
+            srv_records(&answer).map(|records| records.len())
+        };
+        let label = |length: u8| [vec![length], vec![b'a'; length.into()]].concat();
+        let long = |last| [label(63).repeat(3), label(last), vec![0]].concat();
+
+        assert_eq!(count(&long(61)), Some(2), "255 bytes");
+        assert_eq!(count(&long(62)), None, "256 bytes");
+        assert_eq!(count(b"\x02m.\x07example\0"), None);
+        assert_eq!(count(b"\x02m2\xc0\xff"), None);
     }
 
     /// Answers one query without records, and with these flags.
