@@ -75,7 +75,9 @@ fn encode(value: &serde_json::Value) -> String {
 
 fn decode<T: DeserializeOwned>(part: &str) -> Option<T> {
     let text = BASE64_URL_SAFE_NO_PAD.decode(part).ok()?;
-    serde_json::from_slice(&text).ok()
+    // serde would also fill the fields of a struct from an array.
+    let is_object = text.trim_ascii_start().starts_with(b"{");
+    serde_json::from_slice(&text).ok().filter(|_| is_object)
 }
 
 impl Jwt {
@@ -309,6 +311,7 @@ mod tests {
             "",
             "{}",
             "[]",
+            r#"["u",7]"#,
             r#"{"username":"u","revision":1e400}"#,
             r#"{"username":"u","username":"root","revision":7}"#,
             r#"{"username":"u","revision":7}x"#,
@@ -352,6 +355,7 @@ mod tests {
             (json!({ "alg": ["RS256"] }), Some(&right)),
             (json!({ "alg": "HS256" }), Some(&public_as_secret)),
             (json!({ "alg": "RS256" }), Some(&public_as_secret)),
+            (json!(["RS256", null]), Some(&right)),
             (json!({ "alg": "RS512" }), Some(&right)),
             (json!({ "alg": "PS256" }), Some(&right)),
             (json!({ "alg": "RS256", "crit": ["exp"] }), Some(&right)),
