@@ -277,6 +277,12 @@ fn read(bytes: &[u8]) -> Option<Vec<Record>> {
     Some(records)
 }
 
+/// The PTR names and the SRV records of a response.
+#[cfg(feature = "testing")]
+pub fn decode_response(bytes: &[u8]) -> Option<(Vec<String>, Vec<SrvRecord>)> {
+    ptr_names(bytes).zip(srv_records(bytes))
+}
+
 fn ptr_names(bytes: &[u8]) -> Option<Vec<String>> {
     let records = read(bytes)?.into_iter().filter(|record| record.kind == PTR);
     records

@@ -1,6 +1,9 @@
-//! Fuzzes the parsers of files. Bad input must give an error, and no panic, hang or huge allocation.
+//! Fuzzes the parsers of files and of network input. Bad input must give an error, and no panic, hang or huge allocation.
 //!
-//! An input is a list of changes to valid files, so no corpus is needed. The working directory has the unpacked fixtures.
+//! No corpus is stored. For a file, an input is a list of changes to the valid fixture, which is unpacked in the working
+//! directory. For the network, an input is the message itself, and the target creates valid ones as seeds.
+
+pub mod certificate;
 
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
@@ -103,12 +106,28 @@ pub fn read_tables(extension: &str, input: &[u8]) -> Option<()> {
     read_all(&open(&changed_disk(&VALID, extension, input)).ok()?)
 }
 
-/// Defines a target. Its function must accept the unchanged files, or the changes would not get far.
+/// Checks that `read` accepts each seed, and writes them for libFuzzer. The file `seeds` lists their names.
+pub fn write_seeds(read: fn(&[u8]) -> Option<()>, seeds: Vec<Vec<u8>>) {
+    let mut names = Vec::new();
+    for (number, seed) in seeds.iter().enumerate() {
+        assert!(read(seed).is_some(), "rejected: {}", seed.escape_ascii());
+        let name = format!("seed-{number}");
+        std::fs::write(&name, seed).unwrap();
+        names.push(name);
+    }
+    std::fs::write("seeds", names.join(",")).unwrap();
+}
+
+/// Defines a target. Its function must accept the seeds, or their mutations would not get far. The default seed is the
+/// empty input, which changes no file.
 #[macro_export]
 macro_rules! target {
     ($read:expr) => {
-        libfuzzer_sys::fuzz_target!(|input: &[u8]| {
-            assert!($read(input).is_some() || !input.is_empty());
+        $crate::target!($read, vec![Vec::new()]);
+    };
+    ($read:expr, $seeds:expr) => {
+        libfuzzer_sys::fuzz_target!(init: $crate::write_seeds($read, $seeds), |input: &[u8]| {
+            $read(input);
         });
     };
 }

@@ -17,6 +17,8 @@ mod self_signed;
 mod settings;
 mod subject;
 mod summary;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod threads;
 mod verify;
 mod version_1;
