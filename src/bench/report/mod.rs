@@ -137,12 +137,12 @@ pub(crate) fn print_deletion(global: &Global, connection_flags: &str) {
         return;
     };
 
-    let text = format!("To delete the keys of this load:  {command}");
-    if global.has_short_mark.get() {
-        kv_cmdline::remark(
-            "Warning: these keys are too short for the mark @bench/, so their range can have keys of other programs.",
-        );
-    }
+    let others = if global.has_short_mark.get() {
+        ", and any other keys in their range"
+    } else {
+        ""
+    };
+    let text = format!("To delete the keys of this load{others}:  {command}");
     let text = suggestion::with_flags(&text, connection_flags);
     match global.write_out {
         Form::Json => kv_cmdline::remark(text),
