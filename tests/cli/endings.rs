@@ -259,7 +259,9 @@ fn terminal_is_restored_however_a_command_ends() {
             "-TERM",
         ),
     ] {
-        let kv = format!("sh -c 'echo $$ >pid; exec {} {words}'", binary().display());
+        // A test run in the background of a script inherits an ignored SIGQUIT.
+        let program = format!("env --default-signal {}", binary().display());
+        let kv = format!("sh -c 'echo $$ >pid; exec {program} {words}'");
         let line = format!(
             "ulimit -c 0; before=$(stty -g); {kv}; [ $(stty -g) = $before ] && echo restored"
         );

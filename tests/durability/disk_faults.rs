@@ -21,7 +21,6 @@ use tonic::{Code, Status};
 
 use crate::harness::files::{corrupt_files, files_below};
 use crate::harness::fuse_disk::LossyDisk;
-use crate::harness::http::get;
 use crate::harness::{
     Server, TempDir, ask_until, block_on, eventually, free_port, shell, wait_until,
 };
@@ -358,8 +357,14 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
         let output = ask_until(run, |output| shell::text(output).contains(wanted));
         assert!(!output.status.success() && !shell::text(&output).contains("compaction"));
     }
-    assert!(get(&server, "/health").contains(r#""false","reason":"NOSPACE"#));
-    assert!(get(&server, "/health?exclude=NOSPACE").contains(r#""true""#));
+    for (page, wanted) in [
+        ("health", r#""false","reason":"NOSPACE"#),
+        ("health?exclude=NOSPACE", r#""true""#),
+    ] {
+        let line = format!("curl -s '{}/{page}'", server.client_url());
+        let get = || shell::text(&shell::run(&line, false));
+        ask_until(get, |answer| answer.contains(wanted));
+    }
 
     server.kill();
     server.restart();
