@@ -103,7 +103,7 @@ impl Dirs {
         if outdated.is_dir() {
             info!(
                 "etcd's files are outdated, and etcd no longer starts on this data directory. They have the only \
-                 copy of any keys of the v2 API. To delete them: {}",
+                 copy of any v2 keys. To delete them: {}",
                 self.removal()
             );
         }
