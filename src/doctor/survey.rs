@@ -65,26 +65,39 @@ pub struct Survey<'a> {
 #[derive(Clone, Debug, Default)]
 pub struct Known {
     members: Vec<Member>,
-    /// The ID and the incarnation of the cluster at the named endpoints.
-    identity: Option<(u64, Option<String>)>,
+    /// The server that has answered last at a named endpoint.
+    identity: Option<Identity>,
+}
+
+#[derive(Clone, Debug)]
+struct Identity {
+    cluster_id: u64,
+    member_id: u64,
+    incarnation: Option<String>,
 }
 
 impl Known {
     /// Returns true if the server has answered for another cluster.
     fn excludes(&self, node: &MemberProbe) -> bool {
-        match (&self.identity, identity(node)) {
-            (Some((id, Some(ours))), Some((other, Some(theirs)))) => {
-                *id != other || *ours != theirs
-            }
-            (Some((id, _)), Some((other, _))) => *id != other,
-            _ => false,
+        let (Some(ours), Some(theirs)) = (&self.identity, identity(node)) else {
+            return false;
+        };
+        let is_same_cluster = ours.cluster_id == theirs.cluster_id;
+        match (&ours.incarnation, &theirs.incarnation) {
+            (Some(ours), Some(theirs)) => !is_same_cluster || ours != theirs,
+            // etcd has no incarnation, and all servers with the default flags have the same IDs.
+            _ => !is_same_cluster || ours.member_id == theirs.member_id,
         }
     }
 }
 
-fn identity(node: &MemberProbe) -> Option<(u64, Option<String>)> {
+fn identity(node: &MemberProbe) -> Option<Identity> {
     let header = node.status.as_ref()?.header?;
-    Some((header.cluster_id, node.incarnation.clone()))
+    Some(Identity {
+        cluster_id: header.cluster_id,
+        member_id: header.member_id,
+        incarnation: node.incarnation.clone(),
+    })
 }
 
 impl Survey<'_> {
@@ -503,7 +516,7 @@ mod tests {
         MemberProbe {
             endpoint: endpoint.into(),
             is_named: endpoint == "named:1",
-            incarnation: Some(incarnation.into()),
+            incarnation: Some(incarnation.to_string()).filter(|text| !text.is_empty()),
             status: Some(StatusResponse {
                 header: Some(header),
                 ..StatusResponse::default()
@@ -518,8 +531,12 @@ mod tests {
 
     #[test]
     fn only_a_member_of_the_same_cluster_replaces_a_dead_endpoint() {
-        for (cluster_id, incarnation, is_used) in [(1, "a", true), (1, "b", false), (2, "a", false)]
-        {
+        for (cluster_id, incarnation, is_used) in [
+            (1, "a", true),
+            (1, "b", false),
+            (2, "a", false),
+            (1, "", false),
+        ] {
             let listed = || server("listed:1", cluster_id, incarnation);
             let mut cluster =
                 Survey::assemble(vec![server("named:1", 1, "a"), listed()], Known::default());
