@@ -347,9 +347,8 @@ impl Newcomer {
                         Ok(known) if known.own.cluster_id != self.own.cluster_id && self.has_token_of(&known) => {
                             return Ok(InitialState::Existing(None));
                         }
-                        // That cluster waits for this member, as after a recovery with another token.
-                        Ok(known) if !known.has_run => return Ok(InitialState::Existing(None)),
-                        Ok(_) => is_unrelated = true,
+                        // A cluster in which this member has never run waits for it, as after a recovery.
+                        Ok(known) => is_unrelated = known.has_run,
                         Err(why) => reason = why.text,
                     }
                     warn!(reason, address = self.urls_of(&mismatched), "{OTHER_TOKEN}");
