@@ -95,6 +95,14 @@ drills! {
             await shows any 'has been compacted' timeout 5 kv watch before --rev=2",
         keeps: "before last",
     },
+    survivor_with_the_newest_data_has_restarted: Drill {
+        fault: "cluster $join; start 4; write 4 joined; crash 2; write 1 last; crash 1 3 4; start 2; logs 2 'no quorum'",
+        health: 1,
+        doctor: "that line has its revision",
+        remedy: r#"start 1; logs 1 'no quorum'; revision() { grep 'no quorum' $1.log | grep -oP '"revision":\K\d+' | tail -n 1; }
+            (($(revision 1) >= $(revision 2))); move_aside 2 3; paste_on 1 1.log recover; start 2 3"#,
+        keeps: "before joined last",
+    },
     quorum_of_founders_loses_its_disks: Drill {
         fault: "ln -s $(which kv) 10.0.0.1/etcd; ln -s $(which kv) 10.0.0.2/etcd; ln -s $(which kv) 10.0.0.3/etcd
             program=./etcd; cluster $founders; write 1 last; lose_disk 2 3",

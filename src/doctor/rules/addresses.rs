@@ -138,7 +138,8 @@ fn fix_of_silence(node: &MemberProbe) -> String {
             .into(),
         Some(Silence::NotServing | Silence::OtherProgram) => format!(
             "A member that starts waits for a quorum, and for space on its disk. The other members must be able to dial \
-             its peer URL.\n{LOG}"
+             its peer URL. If its log has \"no quorum\", and the others are lost for good, that line has its revision and \
+             the command that recovers the cluster.\n{LOG}"
         ),
         None => format!(
             "Check that its machine runs, and the network:  nc -vz {}\n{LOG}",

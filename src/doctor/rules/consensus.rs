@@ -6,7 +6,7 @@ use std::time::Duration;
 use kv_text::{format_duration, quote_for_shell};
 
 use super::{Finding, Level, each, finding, list, rounded_duration};
-use crate::cluster::{Cluster, age};
+use crate::cluster::{Cluster, Silence, age};
 
 const FIX_OTHERS: &str = "Fix the other problems in this list first.";
 
@@ -138,8 +138,21 @@ pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
         } else {
             "Stop it, and copy its data directory. Disable all other members. Then start it once with --force-new-cluster."
         };
+
+        // A member that has restarted without a quorum serves no clients, so its revision is unknown here.
+        let waiting = cluster.nodes.iter();
+        let waiting = waiting.filter(|node| node.silence == Some(Silence::NotServing));
+        let waiting = Vec::from_iter(waiting.map(|node| cluster.name_of(node)));
+        let choice = match &waiting[..] {
+            [] => format!("{name}, which is at revision {revision}"),
+            waiting => format!(
+                "the member that has the highest revision. {name} is at {revision}. That of {} cannot be seen from \
+                 here: read it in the log line \"no quorum\" there",
+                list(waiting)
+            ),
+        };
         fix += &format!(
-            "\nOnly if they are lost for good, continue with {name}, which is at revision {revision}. The writes that it \
+            "\nOnly if they are lost for good, continue with {choice}. The writes that it \
              has not received are lost. {steps}\n\
              Restore a backup only if no member is left: that loses all writes since the backup."
         );

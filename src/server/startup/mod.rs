@@ -90,6 +90,9 @@ pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<Shut
         fault = directories.restart_if_covered() => return Err(fault),
         ending = signals.next() => {
             info!(signal = ending.name(), "received signal; shutting down");
+            if config.recover || !config.recover_from.is_empty() {
+                warn!("the recovery was interrupted; repeat this command before you start any member");
+            }
             return Ok(ending);
         }
     };

@@ -21,7 +21,7 @@ use kv_api::kvpb::member_change::Change;
 use kv_base::{Fault, Reason, reason};
 use kv_cmdline::{Failure, Voice, progress};
 use kv_net::Url;
-use kv_offline::database::Database;
+use kv_offline::database::{self, Database};
 use kv_raft::admission::{Reply, Standing};
 use kv_raft::{InitialCluster, InitialFlags, InitialState, Node, Options, Restore};
 use kv_runtime::blocking::blocking;
@@ -102,6 +102,11 @@ fn check_own_files(config: &Config) -> Result<(), Fault> {
         }));
     }
 
+    if !config.recover {
+        database::stat(Path::new(&config.recover_from))
+            .map_err(|failure| refusal(&failure.message.unwrap_or_default()))?;
+    }
+
     let has_data = !is_blank || etcd_dir.is_some();
     if !config.recover && has_data {
         let old = etcd_dir.cloned().unwrap_or(config.data_dir.join("member"));
@@ -142,8 +147,14 @@ async fn check_other(config: &Config, tls: &Tls, url: &Url) -> Result<(), Fault>
 
         if Instant::now() > deadline {
             // A failed handshake or a timeout shows that some process runs there.
-            let is_down = matches!(member_list::failure(url, &error), Reply::NoCluster(_));
-            if !is_down || config.recover_strict {
+            let failure = member_list::failure(url, &error);
+            if let Reply::Refused(why) = failure {
+                let advice = |why| {
+                    format!("cannot recover: {why}; give this command all TLS flags of the member")
+                };
+                return Err(Fault::CannotJoin(why.map(advice)));
+            }
+            if !matches!(failure, Reply::NoCluster(_)) || config.recover_strict {
                 break format!("may have data ({error})");
             }
             kv_cmdline::remark(format_args!("{url} is down. Continuing without it."));
@@ -161,8 +172,8 @@ async fn check_other(config: &Config, tls: &Tls, url: &Url) -> Result<(), Fault>
 
     Err(Fault::CannotJoin(reason!(
         "cannot recover: the member at {url} {problem}; if the cluster has a leader, there is nothing to recover. \
-         Otherwise that member may have writes that this one lacks. Only if its data is older or not needed, stop it, move \
-         its data directory aside, and repeat this command"
+         Otherwise that member may have writes that this one lacks: compare the revisions in the log lines \"no quorum\". \
+         Only if its data is older or not needed, stop it, move its data directory aside, and repeat this command"
     )))
 }
 
@@ -394,9 +405,14 @@ fn texts(urls: &[Url]) -> Vec<String> {
 
 /// Describes how the recovered cluster gets its other members.
 fn next_steps(config: &Config, added: &[Member]) -> String {
-    let mut text = "Recovered. Watchers will read their keys again, because the revision is raised and the history is compacted.\n\
-        1. Start or restart this member with its usual command, before any other.\n"
-        .to_string();
+    let mut text = format!(
+        "Recovered. The member {} has its data in {}. If that is not its usual name or directory, repeat this command with \
+         all its flags.\n\
+         Watchers will read their keys again, because the revision is raised and the history is compacted.\n\
+         1. Start or restart this member with its usual command, before any other.\n",
+        config.name,
+        config.data_dir.display()
+    );
     if config.join.is_empty() && added.is_empty() {
         return text
             + "2. If the cluster had other members, stop them, and move their data directories aside. With their old \
@@ -420,8 +436,8 @@ fn next_steps(config: &Config, added: &[Member]) -> String {
         urls.map(|url| format!("{}={url}", member.name))
     });
     text += &format!(
-        "   A member that lists fewer members, or starts too early, can found an empty cluster. These flags prevent that, \
-         and can stay:\n   --initial-cluster={} --initial-cluster-state=existing\n",
+        "   A member that lists fewer members, or starts too early, can found an empty cluster. These settings prevent that, \
+         and can stay. If it has a configuration file or ETCD_ variables, set them there:\n   --initial-cluster={} --initial-cluster-state=existing\n",
         quote_for_shell(&Vec::from_iter(entries).join(","))
     );
 

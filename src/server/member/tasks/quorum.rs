@@ -33,7 +33,9 @@ pub(crate) async fn watch(member: Arc<Member>, stop: CancellationToken) {
         }
 
         match leaderless.observe(member.node.has_leader(), start.elapsed()) {
-            Some(Report::Missing(since)) => Reachability::of(&member).log(since),
+            Some(Report::Missing(since)) => {
+                Reachability::of(&member).log(since, member.data.revision())
+            }
             Some(Report::Restored(after)) => info!(
                 after = %text::format_duration(round(after)),
                 "the cluster has a leader again"
@@ -119,7 +121,7 @@ impl Reachability {
         }
     }
 
-    fn log(self, since: Duration) {
+    fn log(self, since: Duration, revision: i64) {
         let needed = self.voters / 2 + 1;
         let message = if self.reached.len() >= needed {
             "no leader, although enough members are reachable: writes and linearizable reads wait for an election".into()
@@ -129,8 +131,8 @@ impl Reachability {
         } else {
             format!(
                 "no quorum: writes and linearizable reads wait until more members are reachable. Start them: that loses \
-                 no write. Only if they are lost for good, run this once, with the user, directory and \
-                 environment of this process:  {}",
+                 no write. Only if they are lost for good, and no other member logs a higher revision, run this once, \
+                 with the user, directory and environment of this process:  {}",
                 recover::command()
             )
         };
@@ -139,6 +141,7 @@ impl Reachability {
             "without-leader-for" = %text::format_duration(round(since)),
             "voting-members" = self.voters,
             needed,
+            revision,
             reached = ?raw(self.reached.clone()),
             "not-reached" = ?raw(self.missing.clone()),
             "round-trip" = self.slowest.map(text::format_duration),
