@@ -283,11 +283,16 @@ pub fn decode_response(bytes: &[u8]) -> Option<(Vec<String>, Vec<SrvRecord>)> {
     ptr_names(bytes).zip(srv_records(bytes))
 }
 
+/// Stands for a byte that no host name has.
+const UNUSABLE: char = '?';
+
+/// As in Go, a name that is no host name is left out, and a malformed one fails the lookup.
 fn ptr_names(bytes: &[u8]) -> Option<Vec<String>> {
     let records = read(bytes)?.into_iter().filter(|record| record.kind == PTR);
-    records
-        .map(|record| Some(name(bytes, record.at)?.0))
-        .collect()
+    let names = records.map(|record| Some(name(bytes, record.at)?.0));
+    let mut names: Vec<String> = names.collect::<Option<_>>()?;
+    names.retain(|name| !name.contains(UNUSABLE));
+    Some(names)
 }
 
 /// Returns `None` if any record is malformed. If it were skipped, a new cluster would start without that member.
@@ -297,11 +302,12 @@ fn srv_records(bytes: &[u8]) -> Option<Vec<SrvRecord>> {
 }
 
 fn srv_record(bytes: &[u8], at: usize) -> Option<SrvRecord> {
+    let (target, _) = name(bytes, at + 6).filter(|(name, _)| !name.contains(UNUSABLE))?;
     Some(SrvRecord {
         priority: number(bytes, at)?,
         weight: number(bytes, at + 2)?,
         port: number(bytes, at + 4)?,
-        target: name(bytes, at + 6)?.0,
+        target,
     })
 }
 
@@ -315,7 +321,10 @@ fn name(bytes: &[u8], mut at: usize) -> Option<(String, usize)> {
             0 => return Some((text, end.unwrap_or(at + 1))),
             1..64 => {
                 let part = bytes.get(at + 1..at + 1 + length)?;
-                text.push_str(std::str::from_utf8(part).ok()?);
+                text.extend(part.iter().map(|byte| match byte {
+                    b'-' | b'_' | b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => char::from(*byte),
+                    _ => UNUSABLE,
+                }));
                 text.push('.');
                 // A dot within a label would turn it into two labels of another name.
                 if part.contains(&b'.') || text.len() >= MAX_NAME_BYTES {
@@ -368,6 +377,13 @@ mod tests {
         }
         let circle = [&asked[..12], &[192, 12]].concat();
         assert!(read(&circle).is_none());
+    }
+
+    #[test]
+    fn reverse_lookup_leaves_out_what_is_no_host_name() {
+        let asked = question(7, "1.0.0.10.in-addr.arpa", PTR).expect("a question");
+        let answer = answer(&asked, PTR, &[b"\x04caf\xe9\0", b"\x03a b\0", b"\x02m1\0"]);
+        assert_eq!(ptr_names(&answer), Some(vec!["m1.".to_string()]));
     }
 
     #[test]
