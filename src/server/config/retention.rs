@@ -30,9 +30,9 @@ impl Retention {
             return Ok(Retention::Disabled);
         }
 
-        // As `kv`, a period can have days. A plain number, or a wrong value, keeps etcd's rules.
+        // As `kv`, a period can have days. Any other value keeps etcd's rules.
         let plain = Unit::Duration.to_plain(given).ok();
-        let plain = plain.filter(|_| periodic && typed.takes_units);
+        let plain = plain.filter(|_| periodic && typed.takes_units && given.contains('d'));
         let given = plain.as_ref().unwrap_or(given);
 
         let refuse = |what: String| Err(format!("error parsing CompactionRetention: {what}"));
