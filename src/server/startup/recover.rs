@@ -56,7 +56,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the command that recovers the cluster from this member.
 pub(crate) fn command() -> String {
-    format!("{} --recover", own_command())
+    let own = own_command();
+    let words = own.split(' ').filter(|word| *word != "--recover");
+    format!("{} --recover", Vec::from_iter(words).join(" "))
 }
 
 fn refusal(why: &str) -> Fault {
