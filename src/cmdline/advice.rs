@@ -140,6 +140,7 @@ pub fn for_cause(cause: Cause) -> Option<String> {
         Api(NoSpace) => {
             "The data has reached its quota, or a disk is full. Until there is space, keys can only be read and deleted.\n\
              To see what uses the space:  kv du\n\
+             If the current keys fill the quota, delete some first: the commands below free only the history.\n\
              To delete all old versions of the keys, and allow writes again:\n\
              \x20 kv ctl compaction REVISION\n\
              \x20 kv ctl defrag --cluster\n\

@@ -82,7 +82,8 @@ fn forecast(cluster: &Cluster) -> String {
     });
 
     match Option::<Vec<u64>>::from_iter(times) {
-        None => "The cluster will not recover by itself.".into(),
+        None => "The cluster will not recover by itself. If the current keys fill the quota, delete some first, and run the \
+                 doctor again: the steps below free only the history.".into(),
         Some(times) if times.contains(&0) => {
             "The members are still checking whether they can recover by themselves.".into()
         }
