@@ -60,6 +60,8 @@ pub(crate) struct Role {
     pub(crate) contact: Mutex<Option<(u64, Uptime)>>,
     /// True while this member lets the others campaign first: see `node/step_down.rs`.
     pub(crate) abstains: AtomicBool,
+    /// True while this leader pauses. It then appends no commands, not even its own: see `node/step_down.rs`.
+    pub(crate) refuses_writes: AtomicBool,
 }
 
 impl Role {
@@ -71,6 +73,7 @@ impl Role {
             }),
             contact: Mutex::default(),
             abstains: AtomicBool::new(false),
+            refuses_writes: AtomicBool::new(false),
         }
     }
 }

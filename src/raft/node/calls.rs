@@ -194,8 +194,12 @@ impl Node {
     }
 
     /// Proposes a command that is valid only while this member is the leader in `term`, and waits until it is applied
-    /// here. The command is rejected if the leader has changed.
+    /// here. The command is rejected if the leader has changed, or pauses.
     pub async fn propose_in(&self, term: u64, command: Command) -> Result<(), Error> {
+        if self.0.role.refuses_writes.load(Ordering::Relaxed) {
+            return Err(ApiError::LeaderChanged.into());
+        }
+
         let batch = ProposalBatch::new(vec![self.0.requests.proposal(command, Caller::member())]);
         let (responder, result) = OneshotResponder::new_pair();
         let write = self.0.raft.write(batch).with_leader(entry::leader_id(term));

@@ -18,6 +18,7 @@ mod window;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -204,12 +205,17 @@ impl Proposer {
         outcomes: Vec<OutcomeSender>,
     ) -> impl Future<Output = bool> + use<> {
         let (responder, result) = OneshotResponder::new_pair();
-        let write = self.raft.write(batch).with_leader(entry::leader_id(term));
-        // This fails only if openraft has stopped, and then the member stops too.
-        write.responder(responder).await.ok();
+        let is_submitted = !self.role.refuses_writes.load(Ordering::Relaxed);
+        if is_submitted {
+            let write = self.raft.write(batch).with_leader(entry::leader_id(term));
+            // This fails only if openraft has stopped, and then the member stops too.
+            write.responder(responder).await.ok();
+        }
+
         result.map(move |result| {
             // Any other error means that the entry was truncated from the log. Another member may still have it.
-            let is_refused = matches!(result, Ok(Err(ClientWriteError::ForwardToLeader(_))));
+            let is_refused =
+                !is_submitted || matches!(result, Ok(Err(ClientWriteError::ForwardToLeader(_))));
             for outcome in outcomes {
                 outcome.send(!is_refused).ok();
             }

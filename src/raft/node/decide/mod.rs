@@ -72,7 +72,7 @@ pub(super) struct Memory {
 pub(super) struct Decision {
     /// True in the first round of a step-down.
     pub(super) begins_step_down: bool,
-    /// The leader sends no heartbeats and no entries.
+    /// The leader refuses writes. From the next such round on, it also sends no heartbeats and no entries.
     pub(super) pauses: bool,
     /// The member leaves the early campaign to the others, and reports that in its responses to pings.
     pub(super) abstains: bool,
