@@ -341,6 +341,15 @@ def snapshot_connection_dropped(cluster):
     with leader.connect() as channel:
         channel.pipeline(wire.KV + "Put", (wire.put(b"%d" % key, os.urandom(4000)) for key in range(300)), in_flight=5)
 
+    def count_snapshots():
+        for _ in range(50):
+            leader.put()
+        return leader.log.read_text().count("triggering snapshot")
+
+    # The leader purges its log between two snapshots. Until then, it would send entries, and their connection would be dropped.
+    snapshots = count_snapshots()
+    until(lambda: count_snapshots() >= snapshots + 2)
+
     # Only the snapshot's connection carries so many bytes. Later connections get no mark.
     drop_marked = f"ct mark 1 {DROP}"
     set_rules(f"{between([follower], [leader, other])} ct bytes > 300000 ct mark set 1", drop_marked)
