@@ -240,10 +240,9 @@ impl World {
                 return Ok("a part of the core serves, with a leader outside it");
             }
             if self.now >= until {
-                if let [leader] = leaders[..]
-                    && is_led_from_outside
-                    && self.removes_from_quorum(leader, &waiting)
-                {
+                // Such a leader may not be among `leaders`: once it has lost its quorum, it counts only after a commit.
+                let mut outside = self.members.keys().filter(|host| !core.contains(host));
+                if outside.any(|host| self.removes_from_quorum(*host, &waiting)) {
                     return Ok("the leader is removing a voter that the core needs");
                 }
                 let faults = self.network.faults();
@@ -281,11 +280,13 @@ impl World {
         is_quorum.then_some(hosts)
     }
 
-    /// Returns true if `leader` reports that it cannot commit, its newest membership lacks one of `voters`, and the
-    /// others are no quorum in it.
+    /// Returns true if the member on `leader` reports that it leads and cannot commit, its newest membership lacks one of
+    /// `voters`, and the others are no quorum in it.
     fn removes_from_quorum(&self, leader: Host, voters: &[Host]) -> bool {
         let ids: BTreeSet<u64> = voters.iter().filter_map(|host| self.id(*host)).collect();
-        let node = self.members[&leader].node().expect("a leader runs");
+        let Some(node) = self.members[&leader].node() else {
+            return false;
+        };
         let cannot_commit = matches!(node.blocked(), Some(Blocked::Commit { .. }));
         cannot_commit && ids.iter().any(|id| !node.has_vote(*id)) && !node.is_quorum(&ids)
     }
