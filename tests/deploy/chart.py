@@ -41,9 +41,19 @@ def wait_for_members(node, count=3):
     node.run("kubectl rollout status statefulset/kv")
 
 
+def delete_pods(node, *pods):
+    """Waits until their UIDs are gone. kubectl's own wait can hang, because a new pod gets the same name at once."""
+    names = " ".join(pods)
+    uids = lambda selection: set(node.run(f"kubectl get pods {selection} -o jsonpath={{..metadata.uid}}").split())
+    old = uids(names)
+    node.run(f"kubectl delete --wait=false pod {names}")
+    wait("the end of the pods", lambda: not old & uids("-l app=kv"))
+
+
 def delete_volumes(node, *pods):
     claims = " ".join(f"data-{pod}" for pod in pods)
-    node.run(f"kubectl delete --wait=false pvc {claims}; kubectl delete pod {' '.join(pods)}")
+    node.run(f"kubectl delete --wait=false pvc {claims}")
+    delete_pods(node, *pods)
 
 
 def assert_no_cluster(node):
@@ -176,7 +186,9 @@ def keep_writes_with_recovery_values_in_place(node):
     assert len(json.loads(node.run("helm get values kv -o json | tee values.yaml"))["recover"]) >= 2
     members = kv(node, "member list")
     with Writer(node, CLIENT) as writer:
-        for script in "kubectl delete pod -l app=kv", UPGRADE, "helm rollback kv":
+        delete_pods(node, *PODS)
+        writer.check()
+        for script in UPGRADE, "helm rollback kv":
             node.run(script)
             writer.check()
         uninstall(node)
