@@ -117,10 +117,16 @@ fn member_that_has_never_started_is_unhealthy() {
 fn doctor_corrects_a_wrong_peer_url_and_notices_unequal_quotas() {
     let mut cluster = Fixture::new(3);
     let right = cluster.servers[1].peer_url();
-    for wrong in [right.replace("http", "https"), "http://127.0.0.1:1".into()] {
+    let mistakes = [right.replace("http", "https"), "http://127.0.0.1:1".into()];
+    let at_m0 = format!("--endpoints={}", cluster.servers[0].client_url());
+
+    // In the second round, m0 must forward the correction to the very member that it cannot dial.
+    for (leader, wrong) in ["m0", "m1"].into_iter().zip(mistakes) {
+        expect(&cluster, &format!("kv move-leader {leader}"), 0, "");
         let update = format!("kv member update m1 --peer-urls={wrong}");
         expect(&cluster, &update, 0, "updated");
-        let doctor = || cluster.sh("kv doctor").1;
+
+        let doctor = || cluster.sh(&format!("kv doctor {at_m0}")).1;
         paste(
             &cluster,
             &ask_until(doctor, |report| report.contains("cannot dial m1")),

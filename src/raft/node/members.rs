@@ -95,7 +95,8 @@ impl MemberChanges {
             Route::Nowhere => return Err(LATER.into()),
         };
 
-        let link = node.links().separate(leader, Lane::Control);
+        // Use a link that is already open. This change may be the one that corrects a wrong URL of the leader.
+        let link = node.links().to(leader, Lane::Clients);
         let mut views = node.leadership();
         let answer = tokio::select! {
             biased;

@@ -87,6 +87,9 @@ struct Connection<L> {
     snapshot: Mutex<Option<snapshot::Receiver>>,
     /// One permit for each of [`MAX_CLIENT_REQUESTS`].
     clients: Semaphore,
+    /// One permit, for a change of members. The sender cannot cancel a change, so those of impatient clients would pile
+    /// up here, and lease renewals would wait unread behind them.
+    change: Semaphore,
 }
 
 impl Node {
@@ -115,6 +118,7 @@ impl Node {
             introduction: OnceLock::new(),
             snapshot: Mutex::default(),
             clients: Semaphore::new(MAX_CLIENT_REQUESTS),
+            change: Semaphore::new(1),
         });
         let served = connection.answer_requests(wire).await;
 
@@ -402,6 +406,8 @@ impl<L: LeaseService> Connection<L> {
             }
             Ask::Snapshot(part) => self.snapshot(part).await?,
             Ask::Change(change) => {
+                // The sender tries again after this error, unless its client has given up.
+                let _permit = self.change.try_acquire().map_err(|_| ApiError::NoLeader)?;
                 let kind = change.change.clone();
                 let lead = async move |node: Node| node.0.changes.lead_change(&node, &change).await;
                 let changed = self.on_main(lead).await?;

@@ -32,8 +32,8 @@ pub(super) struct Connection {
 
     /// The number of the last request.
     number: u64,
-    /// The number of the last request with forwarded writes, or 0.
-    last_forward: u64,
+    /// The number of the last request with forwarded writes or a change of members, or 0.
+    last_write: u64,
     /// The requests without a response, by number. A probe has no waiter.
     pending: BTreeMap<u64, Option<Waiter>>,
     /// When the last frame arrived, or else when the wait for one began.
@@ -59,7 +59,7 @@ impl Connection {
             is_flushed: true,
             sent_bytes: metrics::PEER_SENT_BYTES.with_label_values(&[&format!("{to:x}")]),
             number: 0,
-            last_forward: 0,
+            last_write: 0,
             pending: BTreeMap::new(),
             quiet_since: Instant::now(),
             probed: None,
@@ -89,8 +89,8 @@ impl Connection {
         }
         self.number += 1;
         self.pending.insert(self.number, waiter);
-        if let Some(Ask::Forward(_)) = request.ask {
-            self.last_forward = self.number;
+        if let Some(Ask::Forward(_) | Ask::Change(_)) = request.ask {
+            self.last_write = self.number;
         }
 
         let before = self.out.len();
@@ -151,9 +151,9 @@ impl Connection {
         self.quiet_since
     }
 
-    /// Returns true if forwarded writes may still be on their way.
+    /// Returns true if forwarded writes or a change of members may still be on their way.
     pub(super) fn has_writes(&self) -> bool {
-        self.pending.contains_key(&self.last_forward)
+        self.pending.contains_key(&self.last_write)
     }
 
     /// Removes the waiters of the pending requests. Their responses will be ignored.

@@ -4,7 +4,7 @@
 //!
 //! New connections can fail while old ones work, for example if DNS is down or a certificate has expired. So links are
 //! opened before they are needed, and a silent connection is closed only once its replacement is open. The exception is one
-//! with forwarded writes on it, which would arrive long after their clients have given up.
+//! with forwarded writes or a change of members on it, which would arrive long after their clients have given up.
 //!
 //! A link does not limit the time for a response. The caller or the receiver does.
 
@@ -536,7 +536,7 @@ pub(crate) async fn ask_once(mut wire: Box<dyn Wire>, ask: Ask) -> io::Result<An
 
 #[cfg(test)]
 mod tests {
-    use kv_api::kvpb::{Append, Appended, EntryRecord};
+    use kv_api::kvpb::{Append, Appended, EntryRecord, Forward, MemberChange};
     use kv_runtime::supervisor::{Group, Supervisor};
     use kv_runtime::threads::Threads;
     use tokio::io::{AsyncReadExt, AsyncWrite, DuplexStream};
@@ -648,6 +648,26 @@ mod tests {
         let mut rest = Vec::new();
         let closed = tokio::time::timeout(10 * TIMEOUT, far.read_to_end(&mut rest)).await;
         assert!(closed.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn write_or_member_change_cannot_arrive_long_after_its_timeout() {
+        for ask in [
+            Ask::Forward(Forward::default()),
+            Ask::Change(MemberChange::default()),
+        ] {
+            let (link, mut far) = link();
+            link.ask(ask).await.expect_err("the peer does not respond");
+
+            // A real connection discards its unsent bytes when it is closed.
+            let mut sent = Vec::new();
+            let limit = Timing::default().request();
+            let closed = tokio::time::timeout(limit, far.read_to_end(&mut sent)).await;
+            assert!(
+                closed.is_ok(),
+                "no replacement opens, so it has stayed open"
+            );
+        }
     }
 
     #[tokio::test(start_paused = true)]

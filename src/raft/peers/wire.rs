@@ -25,8 +25,8 @@ use crate::identity::Identity;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
     Control,
-    /// The connection for requests on behalf of clients, such as lease renewals. It is separate, so that many such
-    /// requests cannot delay a ping or a vote.
+    /// The connection for requests on behalf of clients, such as lease renewals and changes of members. It is
+    /// separate, so that many such requests cannot delay a ping or a vote.
     Clients,
     Append,
     Snapshot,
