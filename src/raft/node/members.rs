@@ -40,6 +40,9 @@ const UNKNOWN: ApiError = ApiError::LeaderChanged;
 /// Checks and orders the membership changes.
 pub(super) struct MemberChanges {
     pub(super) rules: MembershipRules,
+    /// One permit: the changes of this member's clients take turns. The leader accepts only one at a time from each
+    /// follower, and a greedy client could otherwise always get there first.
+    pub(super) sending: Semaphore,
     /// One permit: the leader runs one membership change at a time, in FIFO order.
     pub(super) changing: Semaphore,
     /// Notified after each round of pings.
@@ -53,12 +56,14 @@ impl MemberChanges {
         node: &Node,
         change: &MemberChange,
     ) -> Result<(), Error> {
+        let turn = self.sending.acquire().await.expect("never closed");
         let mut views = node.leadership();
         let mut unknown = false;
         loop {
             let to = views.borrow_and_update().route();
             match self.try_change(node, to, change).await {
                 Ok(log_id) => {
+                    drop(turn);
                     node.apply_until(log_id.index).await;
                     return Ok(());
                 }

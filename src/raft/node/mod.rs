@@ -284,6 +284,7 @@ impl Node {
             is_new,
             changes: MemberChanges {
                 rules: options.rules,
+                sending: Semaphore::new(1),
                 changing: Semaphore::new(1),
                 pinged: Notify::new(),
             },
