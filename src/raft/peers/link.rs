@@ -192,10 +192,9 @@ impl Links {
             .clone()
     }
 
-    /// Returns a dedicated link for a request that may take long. Dropping the link closes its connection, which cancels
-    /// the request.
-    pub(crate) fn separate(&self, id: u64, lane: Lane) -> Link {
-        self.create(id, lane, self.timing.separate_silence())
+    /// Returns a dedicated link for a snapshot. Dropping the link closes its connection, which cancels the transfer.
+    pub(crate) fn separate(&self, id: u64) -> Link {
+        self.create(id, Lane::Snapshot, self.timing.separate_silence())
     }
 
     /// Opens and probes the other links to a member that has answered a ping. `has_returned` is true if the ping before

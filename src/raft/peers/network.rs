@@ -242,7 +242,7 @@ impl RaftNetworkV2<Types> for Client {
         let to = self.link.to;
         let sender = Sender::new(&network.state, &network.retention, vote, &snapshot.meta, to);
         // Use a new connection, because the connection of an earlier snapshot transfer may still hang.
-        let link = network.links.separate(to, Lane::Snapshot);
+        let link = network.links.separate(to);
 
         let send = async {
             // Ping first, so that a member that is down does not pause log purging.

@@ -47,7 +47,7 @@ async fn snapshot_takes_few_round_trips() {
         );
         let meta = apply::snapshot::meta(&leader.machine()).expect("a state");
         let sender = Sender::new(leader.state(), &retention, leader.vote(), &meta, to);
-        let link = leader.links().separate(to, Lane::Snapshot);
+        let link = leader.links().separate(to);
         let trips = round_trips(async { sender.send(&link).await.expect("it is sent") }).await;
         assert!(trips < 4.5, "{trips}");
     })

@@ -212,7 +212,7 @@ async fn partial_snapshot_is_deleted_when_its_connection_ends() {
             with_election_timeout(10),
             Supervisor::new(Threads::current()).group(Group::Node),
         );
-        links.separate(other.identity().member_id, Lane::Snapshot)
+        links.separate(other.identity().member_id)
     };
     let send = async |link: &Link, offset: usize, data: &[u8]| {
         let part = kvpb::SnapshotPart {
@@ -272,7 +272,7 @@ fn transfer(node: &Node) -> (Sender, Link, DuplexStream) {
     let (links, far) = one_connection(node);
     let meta = apply::snapshot::meta(&node.machine()).expect("it has members");
     let sender = Sender::new(node.state(), &Arc::default(), node.vote(), &meta, 2);
-    (sender, links.separate(2, Lane::Snapshot), far)
+    (sender, links.separate(2), far)
 }
 
 /// Returns links of `node` that can open one connection, and its far end.
