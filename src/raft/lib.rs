@@ -52,7 +52,7 @@ pub use options::{Environment, MembershipRules, Options};
 pub use peers::Peers;
 pub use peers::wire::{Connect, Lane, Wire};
 pub use propose::KEPT_COPIES;
-pub use start::data_dir::{FORCED, is_blank, member_dirs, remove_unfinished};
+pub use start::data_dir::{is_blank, member_dirs, remove_unfinished};
 pub use start::imported::Imported;
 pub use start::pair::check_pair;
 pub use start::restore::Restore;

@@ -136,22 +136,6 @@ drills! {
         remedy: "move_aside 2 3; once 1 --recover; start 1; write 1 recovered; start 2 3",
         keeps: "before recovered",
     },
-    backup_is_restored_beside_a_forgotten_force_flag: Drill {
-        fault: "cluster $founders; await kv snapshot save backup.db --endpoints=10.0.0.1:2379; lose_disk 1 2 3",
-        health: 1,
-        doctor: "10.0.0.1",
-        remedy: "once 1 --recover-from=../backup.db; start_with 1 --force-new-cluster; write 1 restored; start 2 3",
-        keeps: "before restored",
-    },
-    three_members_are_restored_beside_a_forgotten_force_flag: Drill {
-        fault: "cluster $founders; await kv snapshot save backup.db --endpoints=10.0.0.1:2379; lose_disk 1 2 3",
-        health: 1,
-        doctor: "10.0.0.1",
-        remedy: "for n in 1 2 3; do
-                kv restore backup.db --name=m$n --data-dir=10.0.0.$n/data --initial-advertise-peer-urls=http://10.0.0.$n:2380 $founders
-            done; start_with 1 --force-new-cluster; logs 1 'no quorum'; start 2 3",
-        keeps: "before",
-    },
     founders_are_gone_for_good: Drill {
         fault: "cluster $founders; lose_machine 2 3",
         health: 1,
@@ -193,25 +177,16 @@ drills! {
         keeps: "before recovered",
     },
     force_flag_stays_in_a_unit: Drill {
-        fault: "cluster $join; lose_disk 2 3; crash 1; force='--force-new-cluster --raise-revision'
-            start_with 1 $force; start 2 3; write 2 joined; write 3 joined
-            crash 1 2 3; start_with 1 $force; logs 1 'is still set'; logs 1 'no quorum'; start 2 3",
+        fault: "cluster $join; lose_disk 2 3; crash 1; start_with 1 --force-new-cluster --raise-revision
+            start 2 3; write 2 joined; write 3 joined; logs 1 'removes all other members at each start'",
         health: 0,
         doctor: "m1 runs with --force-new-cluster",
         remedy: "crash 1; start 1",
         keeps: "before joined",
     },
-    quorum_is_lost_again_beside_a_forgotten_force_flag: Drill {
+    quorum_is_lost_again_after_a_forced_start: Drill {
         fault: "cluster $join; lose_disk 2 3; crash 1; start_with 1 --force-new-cluster
-            start 2 3; write 2 joined; write 3 joined; write 1 last; lose_disk 2 3; crash 1; start_with 1 --force-new-cluster",
-        health: 1,
-        doctor: "10.0.0.1",
-        remedy: "logs 1 'is still set'; paste_on 1 1.log recover; start 2 3",
-        keeps: "before joined last",
-    },
-    force_flag_works_again_after_a_start_without_it: Drill {
-        fault: "cluster $join; lose_disk 2 3; crash 1; start_with 1 --force-new-cluster
-            start 2 3; write 2 joined; write 3 joined; crash 1; start 1; write 1 last; lose_disk 2 3",
+            start 2 3; write 2 joined; write 3 joined; write 1 last; lose_disk 2 3",
         health: 1,
         doctor: "No quorum",
         remedy: "crash 1; start_with 1 --force-new-cluster; start 2 3",

@@ -95,7 +95,7 @@ pub(crate) fn force_flag(cluster: &Cluster) -> Vec<Finding> {
         finding(
             Level::Risk,
             format!("{name} runs with --force-new-cluster"),
-            "a restart ignores the flag, but after one start without it, the flag removes all other members again",
+            "at its next start, the flag removes all other members again",
             "Remove it and --raise-revision from the member's unit or configuration file, and restart the member.",
         )
     };

@@ -79,9 +79,6 @@ pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 /// The prefix of the subdirectories in which a repair saves the old files. kv never deletes them.
 pub(crate) const SAVED_PREFIX: &str = "old.";
 
-/// The file in the member's directory that makes the next start ignore `--force-new-cluster`.
-pub const FORCED: &str = "forced";
-
 /// Returns the member's directory, the log's directory and the tables' directory.
 pub fn member_dirs(path: &Path, wal: Option<&Path>) -> (PathBuf, PathBuf, PathBuf) {
     let member = path.join("member");

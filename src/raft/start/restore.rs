@@ -23,7 +23,7 @@ use kv_storage::wal;
 use kv_storage::wal::Position;
 use tracing::info;
 
-use super::data_dir::{DataDir, FORCED, LOST_AND_FOUND, member_dirs};
+use super::data_dir::{DataDir, LOST_AND_FOUND, member_dirs};
 use super::imported;
 use crate::identity::Identity;
 use crate::initial::{InitialFlags, Plan};
@@ -204,11 +204,6 @@ impl Planned {
         let record = entry::membership_record(&membership);
         let skipped = self.restore.skipped;
         let last = founding::found(&tables, status, context, &record, skipped)?;
-
-        // A flag that an earlier recovery has left in a unit must not remove the other restored members.
-        if self.plan.members.len() > 1 {
-            kv_storage::disk::replace_text(&RealDisk, &dir.member, FORCED, "")?;
-        }
 
         self.log_result(identity, status.revision);
         Ok(imported::close_tables(dir, &tables, last, start)?)

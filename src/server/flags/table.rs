@@ -242,7 +242,7 @@ flags! {
     cache_bytes: usize = "value-cache-bytes", Uint, "8388608", Full, STORAGE, "Memory for the latest values, in bytes. Older ones are read through the page cache. At most a quarter of --memory-limit is used.";
     checkpoint_records: u64 = "index-checkpoint-records", Uint, "50000", Full, STORAGE, "Minimum number of new records before the key index is saved again. A restart reads only the records after that.";
 
-    force_new_cluster: bool = "force-new-cluster", Bool, "false", Full, UNSAFE, "Remove all other members and continue as a cluster of one. It acts once, and again only after a start without it. Prefer --recover.";
+    force_new_cluster: bool = "force-new-cluster", Bool, "false", Full, UNSAFE, "Remove all other members and continue as a cluster of one. It acts at each start, so remove it afterwards. Prefer --recover.";
     raise_revision: bool = "raise-revision", Bool, "false", Full, UNSAFE, "With --force-new-cluster: continue at a revision that no client has seen, and compact the history. Watchers then notice lost writes.";
     unsafe_no_fsync: bool = "unsafe-no-fsync", Bool, "false", Full, UNSAFE, "Do not sync the log to disk. A power failure then loses data.";
 

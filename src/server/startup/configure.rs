@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use crate::config::{Config, LogRefusal, config_file};
 use crate::flags::{Conflict, FlagValues, Note};
-use crate::startup::{force, import};
+use crate::startup::import;
 use crate::{config, flags, v2_proxy};
 
 /// A configuration error that prevents the server from starting.
@@ -118,7 +118,6 @@ fn complete(mut config: Config) -> Result<Configured, Fault> {
     let is_proxy = v2_proxy::is_wanted(&config)?;
     if !is_proxy {
         config = import::with_own_dirs(config);
-        force::ignore_if_repeated(&mut config);
     }
     Ok(Configured { config, is_proxy })
 }

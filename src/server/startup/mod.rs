@@ -4,7 +4,6 @@
 //! after the member is published to the cluster.
 
 pub(crate) mod configure;
-mod force;
 pub(crate) mod greeting;
 pub(crate) mod import;
 pub(crate) mod late_disk;
@@ -218,6 +217,13 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted>
         return Err(NotStarted::Initialized);
     }
 
+    if config.force_new_cluster {
+        warn!(
+            "--force-new-cluster removes all other members at each start; remove it from the unit or the configuration \
+             file once this member runs"
+        );
+    }
+
     let has_data = announce_data_dir(config);
     let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
     if config.reuse_port {
@@ -239,7 +245,6 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted>
 
     wait_for_directory(config).await;
     let node = start_member(config, &tls, options, threads).await?;
-    force::save(config)?;
     listener.close().await;
     Ok(Started {
         node,

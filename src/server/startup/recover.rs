@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use super::{
-    environment, force, greeting, import, own_command, raft_options, repair, wait_for_directory,
+    environment, greeting, import, own_command, raft_options, repair, wait_for_directory,
 };
 use crate::config::Config;
 use crate::member_list;
@@ -202,9 +202,7 @@ async fn continue_alone(config: &Config, tls: &Tls) -> Result<Vec<Member>, Fault
         raise_revision: true,
         ..raft_options(config, InitialFlags::default())
     };
-    let added = write_members(config, tls, options).await?;
-    force::save_recovery(&config.data_dir)?;
-    Ok(added)
+    write_members(config, tls, options).await
 }
 
 /// `--recover-from`: restores the snapshot, and moves it into place in one step, because a waiting member starts as soon
@@ -250,7 +248,6 @@ async fn restore(config: &Config, tls: &Tls) -> Result<Vec<Member>, Fault> {
         added = write_members(config, tls, options).await?;
     }
 
-    force::save_recovery(&unfinished)?;
     RealDisk.rename(&unfinished.join("member"), &config.data_dir.join("member"))?;
     RealDisk.sync_dir(&config.data_dir)?;
     Ok(added)
