@@ -80,6 +80,15 @@ struct MemberList {
     cluster_id: u64,
     rows: Vec<Row>,
     removed: Vec<u64>,
+    has_leader: bool,
+    is_forced: bool,
+}
+
+impl MemberList {
+    /// See [`Roster::awaits`].
+    fn awaits(&self, id: u64) -> bool {
+        self.is_forced && self.has_leader && !has_run(id, &self.rows)
+    }
 }
 
 /// The addresses of the other members in `--join` or `--initial-cluster`.
@@ -105,6 +114,10 @@ pub(crate) fn other_founders(config: &Config) -> Members {
         .unwrap_or_default();
     members.remove(&config.name);
     members
+}
+
+pub(crate) fn texts(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(Url::to_string).collect()
 }
 
 pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
@@ -136,13 +149,15 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
         client_urls: row.client_urls,
         ..Member::default()
     });
-    let leader = peer_dialer::read_id(&page.headers, peer_dialer::LEADER);
+    let revision = peer_dialer::read_id(&page.headers, peer_dialer::REVISION);
     Reply::Clusters(vec![Roster {
         cluster_id: list.cluster_id,
         incarnation,
         members: members.collect(),
         removed: list.removed,
-        has_leader: leader.is_some_and(|id| id != 0),
+        has_leader: list.has_leader,
+        is_forced: list.is_forced,
+        revision: revision.unwrap_or_default().cast_signed(),
     }])
 }
 
@@ -205,6 +220,7 @@ fn has_run(id: u64, rows: &[Row]) -> bool {
 }
 
 fn known(own: u64, list: MemberList) -> KnownMember {
+    let is_awaited = list.awaits(own);
     let rows = list.rows;
     let voters = rows.iter().filter(|row| !row.is_learner);
     let all = voters.clone().count();
@@ -222,6 +238,7 @@ fn known(own: u64, list: MemberList) -> KnownMember {
             .collect(),
         removed: list.removed,
         dispensable: others > all / 2,
+        is_awaited,
     }
 }
 
@@ -236,7 +253,8 @@ pub(crate) fn resolve_all(urls: &[String], resolve: Resolve) -> BTreeSet<String>
 /// Finds a member without data in the running cluster.
 ///
 /// A new member is found by its name, and `--initial-cluster` must list exactly the members of the cluster, as in etcd. A
-/// member that has run before has lost its data, and may have an outdated list. It is found by its address.
+/// member that has run before has lost its data, and may have an outdated list. It is found by its address, and so is a
+/// member for which a recovered cluster waits.
 pub(crate) async fn find_by_name(
     config: &Config,
     dialer: &Dialer,
@@ -246,7 +264,7 @@ pub(crate) async fn find_by_name(
     let (own, list) = fetch_own(config, dialer, &others).await?;
     check_versions(dialer, &others).await?;
     if let Some(own) = own
-        && has_run(own, &list.rows)
+        && (has_run(own, &list.rows) || list.awaits(own))
     {
         return Ok(known(own, list));
     }
@@ -275,10 +293,13 @@ fn read_members(page: &Page) -> Option<MemberList> {
         .split(',')
         .flat_map(|id| u64::from_str_radix(id, 16));
 
+    let is_set = |name| peer_dialer::read_id(&page.headers, name).is_some_and(|value| value != 0);
     let list = MemberList {
         cluster_id: peer_dialer::read_id(&page.headers, peer_dialer::CLUSTER_ID)?,
         rows: serde_json::from_slice(&page.body).ok()?,
         removed: removed.collect(),
+        has_leader: is_set(peer_dialer::LEADER),
+        is_forced: is_set(peer_dialer::FORCED),
     };
     page.status.is_success().then_some(list)
 }

@@ -33,6 +33,10 @@ pub(crate) const REMOVED: HeaderName = HeaderName::from_static("x-kv-removed");
 pub(crate) const INCARNATION: HeaderName = HeaderName::from_static("x-kv-incarnation");
 /// In the same response: the ID of the leader, or 0 if none is known to be alive.
 pub(crate) const LEADER: HeaderName = HeaderName::from_static("x-kv-leader");
+/// In the same response: 1 if a force or a recovery has chosen the cluster's data.
+pub(crate) const FORCED: HeaderName = HeaderName::from_static("x-kv-forced");
+/// In the same response: the revision, in hexadecimal.
+pub(crate) const REVISION: HeaderName = HeaderName::from_static("x-kv-revision");
 
 /// A recipient ID that matches any member.
 pub(crate) const ANY_MEMBER: u64 = 0;

@@ -130,10 +130,10 @@ drills! {
     },
     emptied_members_start_before_the_recovered_one: Drill {
         fault: "cluster $founders; crash 1 2 3; once 1 --recover; move_aside 2 3; start 2 3; write 2 stray
-            start 1; logs 1 'a cluster of its own'; await is_stopped 1",
+            start 1; for n in 2 3; do await is_stopped $n; done",
         health: 1,
         doctor: "has never started",
-        remedy: "move_aside 2 3; once 1 --recover; start 1; write 1 recovered; start 2 3",
+        remedy: "logs 2 'move its data directory aside, and start it as always'; move_aside 2 3; write 1 recovered; start 2 3",
         keeps: "before recovered",
     },
     founders_are_gone_for_good: Drill {
@@ -152,18 +152,27 @@ drills! {
         keeps: "before recovered",
     },
     old_majority_returns_after_a_recovery: Drill {
-        fault: "cluster $join; crash 1 2 3; once 1 --recover; start 1; write 1 recovered; start 2 3; write 2 stray",
+        fault: "cluster $join; crash 1 2 3; once 1 --recover; start 1; write 1 recovered
+            start 2 3; for n in 2 3; do logs $n 'permanently removed'; await is_stopped $n; done",
+        health: 1,
+        doctor: "10.0.0.2",
+        remedy: "logs 2 'move its data directory aside, and start it as always'; move_aside 2 3; start 2 3",
+        keeps: "before recovered",
+    },
+    old_majority_cannot_reach_the_recovered_member: Drill {
+        fault: "cluster $join; crash 1 2 3; once 1 --recover; start 1; write 1 recovered
+            for n in 2 3; do ip -n 10.0.0.$n route add blackhole 10.0.0.1; done; start 2 3; write 2 stray",
         health: 1,
         doctor: "different clusters",
         remedy: "paste doctor cluster-1; paste doctor cluster-2
-            logs 1 'move its data directory aside, and start it as always'; move_aside 2 3; start 2 3",
+            move_aside 2 3; for n in 2 3; do ip -n 10.0.0.$n route del blackhole 10.0.0.1; done; start 2 3",
         keeps: "before recovered",
     },
     old_member_returns_after_a_forced_start: Drill {
         fault: "cluster $founders; crash 1 2 3; start_with 1 --force-new-cluster; write 1 forced; start 2",
         health: 1,
         doctor: "10.0.0.2:2379",
-        remedy: "logs 1 'first run `kv member add NAME --peer-urls=URL'; move_aside 2
+        remedy: "logs 2 'it first needs a `member add`'; move_aside 2
             await kv member add m2 --peer-urls=http://10.0.0.2:2380; export $(grep ^ETCD_INITIAL_CLUSTER awaited | tr -d '\"')
             flags=; start 2; ETCDCTL_ENDPOINTS=10.0.0.1:2379,10.0.0.2:2379",
         keeps: "before forced",

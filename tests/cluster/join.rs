@@ -380,7 +380,18 @@ async fn lone_member_beside_another_cluster_stops_and_keeps_its_files() {
     assert!(lone.init().status.success() && other.init().status.success());
     lone.restart();
     put(lone, "key").await.expect("a put");
+    other.spawn();
+    assert_fails(other, "--join leads to another one");
+
+    // Now the other cluster has more writes.
+    lone.kill();
     set_join(other, &other.peer_url());
+    other.restart();
+    for key in ["one", "two"] {
+        put(other, key).await.expect("a put");
+    }
+    other.kill();
+    lone.restart();
     other.restart();
     assert_fails(lone, "--join leads to another one");
     lone.spawn();

@@ -443,6 +443,7 @@ impl Server {
             let voters = machine.cluster.voters();
             let voters = voters.filter(|voter| voter.id != own.id).count();
             Ok(KnownMember {
+                is_awaited: false,
                 own: Identity {
                     member_id: own.id,
                     ..asked.identity()

@@ -1,12 +1,13 @@
-//! May a member with data run? [`judge`] answers from its own data, and from what it has found by asking.
+//! May a member with data run beside the cluster that it has found? [`Standing::judge`] answers.
 //!
-//! Nothing here reads a file, a socket or a clock. docs/internals/start.md has the same rules as a table.
+//! Nothing here reads a file, a socket or a clock. docs/internals/start.md explains the rules.
 
 use std::sync::Arc;
 
+use kv_api::etcdserverpb::Member;
 use kv_state::cluster::Cluster;
 
-use super::{Reply, Roster};
+use super::Roster;
 use crate::identity::Identity;
 
 /// What a member's own files and flags say about it.
@@ -18,99 +19,75 @@ pub struct Standing {
     pub(crate) is_forcing: bool,
     /// True if no other member has a vote.
     pub(crate) is_sole_voter: bool,
+    /// The store's revision. `None` while the log has entries that are not applied.
+    pub(crate) revision: Option<i64>,
+    /// True if no client has ever stored anything, except the user root.
+    pub(crate) is_unwritten: bool,
+}
+
+/// Where a member has the address of another cluster from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// Its own member list.
+    Members,
+    Join,
+    InitialCluster,
+    /// An unknown member has connected. Anyone can do that, so it is the weakest evidence.
+    Caller,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Situation {
-    /// The data lists other members. Raft protects it.
-    WithOthers,
-    Forcing,
-    /// Alone, after `--force-new-cluster` or `--recover`.
-    Forced,
-    /// Alone, and founded without data. Only this can happen without the operator's decision.
-    Founder,
-    /// Alone for another reason, such as a restore or an import.
-    Alone,
-}
-
-/// What a cluster that has answered is to this member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Relation {
-    Own,
-    /// It is this member's cluster with later members, so this data is an old copy.
-    Ahead,
-    /// It has the ID of this member's cluster, and another incarnation.
-    Twin,
-    /// A twin in which this member does not run: it was recovered from another member, or founded again.
-    Rival,
-    /// It has another ID, but a member with this member's ID has run in it.
-    Restored,
-    Unrelated,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Leader {
-    Alive,
-    Missing,
-}
-
-/// An answer to this member's own question.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Finding {
-    /// The cluster at an address of `--join`, or one at an address of `--initial-cluster` from which this member
-    /// [is split](Standing::is_split_from).
-    AtJoin(Relation, Leader),
-    /// The cluster at the address of an unknown member that has connected.
-    AtCaller(Relation, Leader),
-    /// A member that the data lists leads without this one, or has removed it.
-    Superseded,
-    /// Neither the data nor another member knows this member at its `--host`.
-    Moved,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ruling {
+pub enum Ruling {
     Run,
+    /// A recovery has replaced this member. It exits like any removed member, and keeps its files.
+    Leave,
+    /// The same, but this member has no write to lose, and the recovered cluster waits for it.
+    Rejoin,
+    /// This member is a second cluster. It exits, and the operator chooses one of the two.
     Stop,
 }
 
-/// The first row that matches applies.
-pub(super) fn judge(situation: Situation, finding: Finding) -> Ruling {
-    use Finding::*;
-    use Relation::*;
-    use Ruling::*;
-    use Situation::*;
-    match (situation, finding) {
-        (Forcing, AtJoin(_, Leader::Alive) | Superseded) | (WithOthers, Moved) => Stop,
-        (Forcing | WithOthers, _) => Run,
-
-        // This member has lost the data of that cluster, which may lack a leader for that very reason.
-        (_, AtJoin(Ahead, _) | AtCaller(Ahead, _)) => Stop,
-        (Founder, AtJoin(Twin | Rival | Restored, _) | AtCaller(Twin | Rival | Restored, _)) => {
-            Stop
-        }
-
-        // The operator has chosen this member's data over that of its former peers.
-        (Forced, AtJoin(Twin, _)) => Run,
-        (_, AtJoin(Twin | Rival | Restored | Unrelated, Leader::Alive)) => Stop,
-        _ => Run,
-    }
-}
-
 impl Standing {
-    pub(super) fn situation(&self) -> Situation {
-        let cluster = &self.cluster;
-        if self.is_forcing {
-            Situation::Forcing
-        } else if self.has_others() {
-            Situation::WithOthers
-        } else if cluster.is_forced() {
-            Situation::Forced
-        } else if self.own.is_sole_founder() && !cluster.is_imported() {
-            Situation::Founder
-        } else {
-            Situation::Alone
+    /// `urls` are this member's peer URLs according to its flags.
+    pub fn judge(&self, urls: &[String], other: &Roster, source: Source) -> Ruling {
+        let id = self.own.member_id;
+        let own = self.roster();
+        let stop_if = |stops| if stops { Ruling::Stop } else { Ruling::Run };
+
+        // An old copy of a lone member lacks the members that were added since. A force may be meant to drop them.
+        if (other.cluster_id, other.incarnation) == (own.cluster_id, own.incarnation) {
+            let is_old_copy = other.members.iter().any(|new| !self.cluster.knows(new.id));
+            let is_overruled = self.is_forcing && !other.has_leader;
+            return stop_if(is_old_copy && !self.has_others() && !is_overruled);
         }
+
+        // The operator's last decision holds. If each side has replaced the other, it is unknown which came last.
+        let is_replaced = other.has_replaced(own.cluster_id, id, urls);
+        let has_replaced = other
+            .started()
+            .any(|member| own.has_replaced(other.cluster_id, member.id, &member.peer_urls));
+        if is_replaced && !has_replaced && self.is_unwritten && other.awaits(urls) {
+            return Ruling::Rejoin;
+        }
+        if self.has_others() {
+            let leaves = is_replaced && !has_replaced;
+            return if leaves { Ruling::Leave } else { Ruling::Run };
+        }
+
+        // A lone founder has lost the data of a cluster that has had it. That cluster may lack a leader for this very reason.
+        if self.is_founder() && other.has_had(id) {
+            return Ruling::Stop;
+        }
+
+        let is_removed = other.removed.contains(&id);
+        let has_run_there = other.started().any(|member| is_at(member, urls));
+        let is_restored_apart = !own.is_forced && other.is_restored_alone();
+        // Of two clusters with one `--join`, the one with fewer writes yields.
+        let is_smaller =
+            source == Source::Join && self.revision.is_some_and(|own| own <= other.revision);
+        let is_outranked = is_replaced || has_run_there || is_restored_apart || is_smaller;
+        let is_working = source != Source::Caller && other.has_leader;
+        stop_if(is_working && (is_removed || is_outranked && !has_replaced))
     }
 
     /// Returns true if this member keeps other members. Those that a recovery has added count once they have started.
@@ -119,7 +96,7 @@ impl Standing {
         ids.ne([self.own.member_id]) && !self.is_forcing && !self.is_recovered()
     }
 
-    /// Returns true if this member was forced or restored, and has had no other member since.
+    /// Returns true if this member was forced or restored, and has no other member that has started.
     pub fn is_recovered(&self) -> bool {
         let cluster = &self.cluster;
         let has_started = |id| id != self.own.member_id && cluster.has_started(id);
@@ -132,55 +109,64 @@ impl Standing {
         cluster.is_forced() || !is_founded && !cluster.removed().any(has_started)
     }
 
-    /// Returns true if the cluster in `reply` is meant to be one with this member, whose peer URLs are `own_urls`.
-    /// `--initial-cluster` has the member `name` at the address that has replied.
-    ///
-    /// That flag is often years old, and its addresses may have other uses now. For example, an operator restores a backup
-    /// on the former machine of B, to copy a few keys. That server must not stop A. So it must also have B's name, and
-    /// either list this member, or have the same origin.
-    pub fn is_split_from(&self, reply: &Reply, name: &str, own_urls: &[String]) -> bool {
-        let Reply::Clusters(found) = reply else {
-            return false;
-        };
-        found.iter().any(|roster| {
-            let members = &roster.members;
-            let has_name = members.iter().any(|member| member.name == name);
-            let mut urls = members.iter().flat_map(|member| &member.peer_urls);
-            let lists_this_member = urls.any(|url| own_urls.contains(url));
-            let has_same_id = roster.cluster_id == self.own.cluster_id;
-            has_name && (lists_this_member || has_same_id || roster.is_restored_alone())
-        })
+    /// Returns true if this member has founded its cluster alone and empty. Only that can happen without a decision.
+    fn is_founder(&self) -> bool {
+        let is_chosen = self.is_forcing || self.cluster.is_forced() || self.cluster.is_imported();
+        self.own.is_sole_founder() && !is_chosen
     }
 
-    pub(super) fn relation(&self, roster: &Roster) -> Relation {
-        let has_same_id = roster.cluster_id == self.own.cluster_id;
-        let knows_all = roster
-            .members
-            .iter()
-            .all(|member| self.cluster.knows(member.id));
-        let has_same_history = has_same_id && roster.incarnation == self.cluster.incarnation();
-
-        let id = self.own.member_id;
-        let listed = roster.members.iter().find(|member| member.id == id);
-        let has_run_there = listed.is_some_and(|own| !own.client_urls.is_empty());
-
-        if has_same_history && knows_all {
-            Relation::Own
-        } else if has_same_history {
-            Relation::Ahead
-        } else if has_same_id && !has_run_there {
-            Relation::Rival
-        } else if has_same_id {
-            Relation::Twin
-        } else if has_run_there || roster.removed.contains(&id) {
-            Relation::Restored
-        } else {
-            Relation::Unrelated
+    /// Describes this member's cluster, as it will be after a pending force.
+    fn roster(&self) -> Roster {
+        let mut roster = Roster::of(self.own.cluster_id, &self.cluster);
+        roster.has_leader = true;
+        if self.is_forcing {
+            roster.is_forced = true;
+            let others = roster
+                .members
+                .extract_if(.., |member| member.id != self.own.member_id);
+            roster.removed.extend(others.map(|member| member.id));
         }
+        roster
     }
 }
 
 impl Roster {
+    /// Describes a cluster, without its leader and its revision.
+    pub fn of(cluster_id: u64, cluster: &Cluster) -> Roster {
+        Roster {
+            cluster_id,
+            incarnation: cluster.incarnation(),
+            members: cluster.members().cloned().collect(),
+            removed: cluster.removed().collect(),
+            is_forced: cluster.is_forced(),
+            ..Roster::default()
+        }
+    }
+
+    /// Returns true if this cluster was recovered, works, and has added a member at `urls` that has not started yet.
+    pub fn awaits(&self, urls: &[String]) -> bool {
+        let is_awaited = |member: &Member| member.client_urls.is_empty() && is_at(member, urls);
+        self.is_forced && self.has_leader && self.members.iter().any(is_awaited)
+    }
+
+    /// Returns true if this cluster was recovered, and has removed that member of another cluster, or expects its successor.
+    fn has_replaced(&self, cluster_id: u64, id: u64, urls: &[String]) -> bool {
+        let has_removed = self.cluster_id == cluster_id && self.removed.contains(&id);
+        self.is_forced && has_removed || self.awaits(urls)
+    }
+
+    /// Returns true if the member has run in this cluster, or in the one that it was recovered from.
+    fn has_had(&self, id: u64) -> bool {
+        let mut members = self.members.iter().filter(|member| member.id == id);
+        self.removed.contains(&id)
+            || members.any(|member| self.is_forced || !member.client_urls.is_empty())
+    }
+
+    fn started(&self) -> impl Iterator<Item = &Member> {
+        let members = self.members.iter();
+        members.filter(|member| !member.client_urls.is_empty())
+    }
+
     /// Returns true if the cluster has only ever had one member, and that member has not founded it.
     fn is_restored_alone(&self) -> bool {
         let [member] = &self.members[..] else {
@@ -191,5 +177,161 @@ impl Roster {
             member_id: member.id,
         };
         self.removed.is_empty() && !identity.is_sole_founder()
+    }
+}
+
+fn is_at(member: &Member, urls: &[String]) -> bool {
+    member.peer_urls.iter().any(|url| urls.contains(url))
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_api::kvpb::{Membership, membership};
+    use kv_base::tables::Batch;
+    use kv_state::cluster::cluster_id;
+
+    use super::Ruling::*;
+    use super::Source::*;
+    use super::*;
+
+    /// The history of a cluster. Member N runs at the address N, and so does its successor, member 10 + N.
+    #[derive(Clone)]
+    struct History(u64, Cluster);
+
+    fn urls(id: u64) -> Vec<String> {
+        vec![format!("http://{}", id % 10)]
+    }
+
+    impl History {
+        fn founded(ids: &[u64]) -> History {
+            History(cluster_id(ids), Cluster::default())
+                .listing(ids)
+                .begin()
+                .started(ids)
+        }
+
+        fn restored(ids: &[u64]) -> History {
+            History(fastrand::u64(..), History::founded(ids).1)
+        }
+
+        fn listing(mut self, ids: &[u64]) -> History {
+            let node = |id: &u64| membership::Node {
+                id: *id,
+                peer_urls: urls(*id),
+                ..Default::default()
+            };
+            let membership = Membership {
+                nodes: ids.iter().map(node).collect(),
+                ..Default::default()
+            };
+            self.1.set_membership(&mut Batch::default(), &membership);
+            self
+        }
+
+        fn begin(mut self) -> History {
+            self.1
+                .set_incarnation(&mut Batch::default(), fastrand::u64(1..), true);
+            self
+        }
+
+        fn started(mut self, ids: &[u64]) -> History {
+            for id in ids {
+                self.1
+                    .set_attributes(&mut Batch::default(), *id, "name", &urls(*id));
+            }
+            self
+        }
+
+        fn grown(&self, ids: &[u64]) -> History {
+            self.clone().listing(ids).started(ids)
+        }
+
+        fn forced(&self, id: u64) -> History {
+            self.clone().listing(&[id]).begin()
+        }
+
+        /// Returns the ruling for member `id` at this `revision`. The `other` cluster has a leader, and revision 5.
+        fn judge(&self, id: u64, revision: i64, other: &History, source: Source) -> Ruling {
+            let started = self
+                .1
+                .members()
+                .filter(|member| self.1.has_started(member.id));
+            let standing = Standing {
+                own: Identity {
+                    cluster_id: self.0,
+                    member_id: id,
+                },
+                cluster: self.1.clone().into(),
+                is_forcing: false,
+                is_sole_voter: started.count() == 1,
+                revision: Some(revision),
+                is_unwritten: revision == 1,
+            };
+            let other = Roster {
+                has_leader: true,
+                revision: 5,
+                ..Roster::of(other.0, &other.1)
+            };
+            standing.judge(&urls(id), &other, source)
+        }
+    }
+
+    #[test]
+    fn only_the_side_that_a_recovery_has_replaced_stops() {
+        let old = History::founded(&[1, 2, 3]);
+        let restored = History::restored(&[1]).forced(1).listing(&[1, 12, 13]);
+        for recovered in [old.forced(1), restored] {
+            assert_eq!(old.judge(2, 9, &recovered, Members), Leave);
+            assert_eq!(recovered.judge(1, 2, &old, InitialCluster), Run);
+            assert_eq!(recovered.judge(1, 2, &old, Join), Run);
+        }
+    }
+
+    #[test]
+    fn member_joins_a_recovered_cluster_by_itself_only_without_a_write() {
+        let recovered = History::founded(&[1, 2, 3]).forced(1).listing(&[1, 12, 13]);
+        let empty = History::founded(&[1, 2, 3]);
+        assert_eq!(empty.judge(2, 1, &recovered, Members), Rejoin);
+        assert_eq!(empty.judge(2, 2, &recovered, Members), Leave);
+    }
+
+    #[test]
+    fn forgotten_cluster_does_not_stop_a_later_one() {
+        let first = History::founded(&[1, 2, 3]);
+        let again = History::founded(&[1, 2, 3]);
+        assert_eq!(again.judge(3, 9, &first.grown(&[1, 2]), Members), Run);
+
+        let forced_later = first.forced(2).grown(&[2, 13]).listing(&[2, 11, 13]);
+        assert_eq!(forced_later.judge(2, 9, &first.forced(1), Members), Run);
+    }
+
+    #[test]
+    fn member_with_data_does_not_stop_for_a_cluster_that_was_founded_empty() {
+        let empty = History::founded(&[1]);
+        let grown = History::founded(&[1]).grown(&[1, 2]);
+        assert_eq!(grown.forced(2).judge(2, 2, &empty, InitialCluster), Run);
+        assert_eq!(
+            History::restored(&[2]).judge(2, 2, &empty, InitialCluster),
+            Run
+        );
+        assert_eq!(History::founded(&[2]).judge(2, 9, &empty, Join), Run);
+
+        assert_eq!(empty.judge(1, 9, &grown, Caller), Stop);
+        assert_eq!(empty.judge(1, 1, &History::founded(&[2]), Join), Stop);
+    }
+
+    #[test]
+    fn restored_backup_stops_only_a_member_that_was_restored_alone_too() {
+        let backup = History::restored(&[22]);
+        let forced_once = History::founded(&[1, 2])
+            .forced(1)
+            .grown(&[1, 12])
+            .grown(&[1]);
+        assert_eq!(forced_once.judge(1, 9, &backup, InitialCluster), Run);
+        assert_eq!(
+            History::restored(&[1]).judge(1, 9, &backup, InitialCluster),
+            Stop
+        );
+        assert_eq!(History::restored(&[1]).judge(1, 9, &backup, Caller), Run);
     }
 }

@@ -28,7 +28,7 @@ use tracing::{info, warn};
 pub(crate) use self::decide::Files;
 use self::decide::{Action, Flags, HAS_DATA, OTHER_TOKEN, Question, combine, decide};
 pub use self::decide::{Mode, Reply};
-pub use self::judge::Standing;
+pub use self::judge::{Ruling, Source, Standing};
 pub use self::newcomer::Newcomer;
 use self::newcomer::{LOG_INTERVAL, MAX_PAUSE, MIN_PAUSE, wait_for_disk};
 use self::repair::Repair;
@@ -48,7 +48,7 @@ pub(crate) const FIND_PAUSE: Duration = Duration::from_millis(500);
 
 /// What a starting member needs from the network, apart from the peer protocol.
 pub trait PeerPort: Sync {
-    /// Returns the reply of each address of `--join`: `Clusters`, `NoCluster`, `Later` or `Refused`.
+    /// Returns the reply of each address of `--join` or `--initial-cluster`: `Clusters`, `NoCluster`, `Later` or `Refused`.
     fn clusters(&self) -> BoxFuture<'_, Vec<Reply>>;
 
     /// Asks the other members under which identity they know this member.
@@ -68,6 +68,9 @@ pub struct Roster {
     pub removed: Vec<u64>,
     /// True if the responding member knows a leader that is alive.
     pub has_leader: bool,
+    /// True if `--force-new-cluster`, `--recover` or `--recover-from` has chosen its data.
+    pub is_forced: bool,
+    pub revision: i64,
 }
 
 /// This member's identity and the membership, as reported by the other members.
@@ -82,6 +85,8 @@ pub struct KnownMember {
     pub removed: Vec<u64>,
     /// True if the other voters are a majority without this member.
     pub dispensable: bool,
+    /// True if a recovered cluster [waits](Roster::awaits) for this member.
+    pub is_awaited: bool,
 }
 
 /// One start of a member.
@@ -240,15 +245,18 @@ impl Admission<'_> {
             Ok(known) if owner.is_some_and(|owner| owner.cluster_id != known.own.cluster_id) => {
                 Reply::OtherCluster(known)
             }
-            Ok(known)
-                if self.mode == Mode::New
-                    && self.founder().is_ok_and(|own| !own.has_token_of(&known)) =>
-            {
-                Reply::OtherToken(known)
-            }
+            Ok(known) if self.has_other_token(&known) => Reply::OtherToken(known),
             Ok(known) => Reply::Listed(known),
             Err(reason) => Reply::NotListed(reason),
         }
+    }
+
+    /// A recovered cluster that waits for this member counts as its own, whatever the token in an old unit.
+    fn has_other_token(&self, known: &KnownMember) -> bool {
+        let members = known.members.iter().map(|(id, _)| *id);
+        let ids = members.chain(known.removed.iter().copied());
+        let differs = |own: Newcomer| !own.has_token_of(known.own.cluster_id, ids);
+        self.mode == Mode::New && !known.is_awaited && self.founder().is_ok_and(differs)
     }
 
     async fn check_removal(&self, own: Identity) -> Reply {

@@ -23,7 +23,8 @@
 //!   connects to a founder, the cluster exists. No founder that learns of this founds another cluster: see
 //!   [`Newcomer::serve`]. The flags of a sole founder list no other members, so it waits briefly for such a connection.
 //!   If one comes only later, `guards.rs` stops the member.
-//! * A founder joins only a cluster that was founded with its `--initial-cluster-token`: see [`Newcomer::has_token_of`].
+//! * A founder joins only a cluster that was founded with its `--initial-cluster-token`, or that was recovered and
+//!   waits for it: see [`Newcomer::belongs_to`].
 //! * A founder that cannot tell whether the cluster exists waits. After a power failure, the members with data may take
 //!   minutes to start.
 //! * Every response contains the sender's ID, and counts only if that is the expected one.
@@ -56,8 +57,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::decide::OTHER_TOKEN;
-use super::{KnownMember, PeerPort, REMOVED, Reply};
+use super::decide::{OTHER_TOKEN, combine};
+use super::{KnownMember, PeerPort, REMOVED, Reply, Roster};
 use crate::identity::Identity;
 use crate::initial::{InitialFlags, InitialState};
 use crate::peers::link::{Answer, Ask, ask_member};
@@ -189,14 +190,20 @@ impl Newcomer {
         self.others.is_empty()
     }
 
-    /// Returns true if the cluster of `known` was founded with the token of this founder, also if it was restored or has
+    /// Returns true if the cluster with the member `ids` was founded with the token of this founder, also if it was restored or has
     /// changed its members. The ID of a founder is derived from the token, and a cluster keeps the IDs of removed members.
-    pub(crate) fn has_token_of(&self, known: &KnownMember) -> bool {
-        let members = known.members.iter().map(|(id, _)| id);
-        known.own.cluster_id == self.own.cluster_id
-            || members
-                .chain(&known.removed)
-                .any(|id| self.urls.contains_key(id))
+    pub(crate) fn has_token_of(&self, cluster_id: u64, mut ids: impl Iterator<Item = u64>) -> bool {
+        cluster_id == self.own.cluster_id || ids.any(|id| self.urls.contains_key(&id))
+    }
+
+    /// Returns true if this founder belongs to a cluster that has another ID than its flags describe. That is so after a
+    /// restore, or if the cluster was founded by other members.
+    fn belongs_to(&self, other: &Roster) -> bool {
+        let members = other.members.iter().map(|member| member.id);
+        let ids = members.chain(other.removed.iter().copied());
+        let urls = Vec::from_iter(self.urls[&self.own.member_id].split(',').map(String::from));
+        other.cluster_id != self.own.cluster_id
+            && (self.has_token_of(other.cluster_id, ids) || other.awaits(&urls))
     }
 
     /// Serves another member's connection until it ends or this member starts. Replies to a greeting that this member
@@ -342,14 +349,11 @@ impl Newcomer {
                         continue;
                     }
 
-                    // The flags describe another ID if the cluster was restored, or was founded by other members.
-                    match port.find().await {
-                        Ok(known) if known.own.cluster_id != self.own.cluster_id && self.has_token_of(&known) => {
+                    if let Reply::Clusters(found) = combine(port.clusters().await) {
+                        if found.iter().any(|other| self.belongs_to(other)) {
                             return Ok(InitialState::Existing(None));
                         }
-                        // A cluster in which this member has never run waits for it, as after a recovery.
-                        Ok(known) => is_unrelated = known.has_run,
-                        Err(why) => reason = why.text,
+                        is_unrelated = true;
                     }
                     warn!(reason, address = self.urls_of(&mismatched), "{OTHER_TOKEN}");
                 }

@@ -1,6 +1,5 @@
-//! The tables in docs/internals/start.md are the specification of `decide` and `judge`. These tests run their rows.
+//! The table in docs/internals/start.md is the specification of `decide`. These tests run its rows.
 
-use super::judge::{Finding, Leader, Relation, Ruling, Situation, judge};
 use super::*;
 
 const OWN: Identity = Identity {
@@ -49,6 +48,7 @@ fn replies() -> Vec<(&'static str, Reply)> {
         has_run,
         removed: Vec::new(),
         dispensable,
+        is_awaited: false,
     };
     let [none, later, refused] = [
         Reply::NoCluster("".into()),
@@ -137,64 +137,6 @@ fn rows(column: &str) -> Vec<String> {
     let table = page.lines().skip_while(|line| !line.starts_with(&heading));
     let rows = table.skip(2).take_while(|line| !line.is_empty());
     rows.map(String::from).collect()
-}
-
-#[test]
-fn member_with_data_stops_only_as_the_books_table_says() {
-    let situations = [
-        ("with others", Situation::WithOthers),
-        ("forcing", Situation::Forcing),
-        ("forced", Situation::Forced),
-        ("founder", Situation::Founder),
-        ("alone", Situation::Alone),
-    ];
-    let relations = [
-        ("ahead", Relation::Ahead),
-        ("own", Relation::Own),
-        ("twin", Relation::Twin),
-        ("rival", Relation::Rival),
-        ("restored", Relation::Restored),
-        ("unrelated", Relation::Unrelated),
-    ];
-    let leaders = [("alive", Leader::Alive), ("missing", Leader::Missing)];
-    let sources = [
-        ("its flags", Finding::AtJoin as fn(_, _) -> _),
-        ("callers", Finding::AtCaller),
-    ];
-    let of_members = [
-        ("superseded", Finding::Superseded),
-        ("moved", Finding::Moved),
-    ];
-    let findings = |cells: &[&str]| {
-        if cells[0] == "its members" {
-            return select(&of_members, cells[1]);
-        }
-        let mut findings = Vec::new();
-        for source in select(&sources, cells[0]) {
-            for relation in select(&relations, cells[1]) {
-                let leaders = select(&leaders, cells[2]).into_iter();
-                findings.extend(leaders.map(|leader| source(relation, leader)));
-            }
-        }
-        findings
-    };
-
-    let mut stops = Vec::new();
-    for row in rows("member") {
-        let cells = Vec::from_iter(row.split('|').map(str::trim));
-        let found = findings(&cells[2..]);
-        for situation in select(&situations, cells[1]) {
-            stops.extend(found.iter().map(|finding| (situation, *finding)));
-        }
-    }
-
-    for (_, situation) in situations {
-        for finding in [findings(&["any"; 3]), select(&of_members, "any")].concat() {
-            let is_stopped = judge(situation, finding) == Ruling::Stop;
-            let is_listed = stops.contains(&(situation, finding));
-            assert_eq!(is_stopped, is_listed, "{situation:?}, {finding:?}");
-        }
-    }
 }
 
 #[test]

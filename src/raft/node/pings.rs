@@ -222,6 +222,7 @@ impl Node {
             Ok(_) => false,
             Err(error) => error.foreign,
         };
+        self.peers().set_foreign(id, is_foreign);
         if is_foreign {
             self.record_foreign(id);
         }

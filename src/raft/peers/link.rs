@@ -507,18 +507,37 @@ pub(crate) async fn ask_member(
     lane: Lane,
     ask: Ask,
 ) -> io::Result<Answer> {
-    let asked = async { ask_once(connect.open(own, to, lane).await?, ask).await };
+    let request = PeerRequest {
+        ask: Some(ask),
+        ..PeerRequest::default()
+    };
+    request_member(connect, own, to, lane, request).await
+}
+
+/// Like [`ask_member`], for a request with further fields.
+pub(crate) async fn request_member(
+    connect: &dyn Connect,
+    own: Identity,
+    to: u64,
+    lane: Lane,
+    request: PeerRequest,
+) -> io::Result<Answer> {
+    let asked = async { exchange(connect.open(own, to, lane).await?, request).await };
     let answered = tokio::time::timeout(RESPONSE_TIMEOUT, asked).await;
     answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 /// Sends one request over `wire`, and returns the response.
-pub(crate) async fn ask_once(mut wire: Box<dyn Wire>, ask: Ask) -> io::Result<Answer> {
-    let mut out = BytesMut::new();
+pub(crate) async fn ask_once(wire: Box<dyn Wire>, ask: Ask) -> io::Result<Answer> {
     let request = PeerRequest {
         ask: Some(ask),
         ..PeerRequest::default()
     };
+    exchange(wire, request).await
+}
+
+async fn exchange(mut wire: Box<dyn Wire>, request: PeerRequest) -> io::Result<Answer> {
+    let mut out = BytesMut::new();
     write_frame(&mut out, 1, &request);
     send(&mut wire, &out).await?;
 

@@ -55,6 +55,8 @@ struct Peer {
     /// Like `inactive_since`, but restarts whenever the silence is logged.
     silent_since: Option<Uptime>,
     trips: RoundTrips,
+    /// True if the last ping was rejected by a member of another cluster.
+    is_foreign: bool,
 }
 
 impl Peers {
@@ -117,6 +119,15 @@ impl Peers {
     /// Returns true if the member is known, and the predicate `fact` holds for it.
     fn is(&self, id: u64, fact: impl FnOnce(&Peer) -> bool) -> bool {
         self.known.lock().get(&id).is_some_and(fact)
+    }
+
+    pub(super) fn set_foreign(&self, id: u64, is_foreign: bool) {
+        self.known.lock().entry(id).or_default().is_foreign = is_foreign;
+    }
+
+    /// Returns true if another cluster has answered the last ping at the member's address.
+    pub fn is_foreign(&self, id: u64) -> bool {
+        self.is(id, |peer| peer.is_foreign)
     }
 
     /// Returns true while a connection from the member is open.

@@ -174,6 +174,10 @@ impl Opened {
             );
         }
 
+        // The state records a force as the replacement of an incarnation. Restored or imported data has none yet.
+        if self.standing.cluster.incarnation() == 0 {
+            self.log.force_membership(own, peer.clone(), 0)?;
+        }
         self.log.force_membership(own, peer, revision.unwrap_or(0))
     }
 
@@ -193,6 +197,7 @@ fn standing(
     has_log: bool,
 ) -> Result<Standing, Fault> {
     let applied = machine.applied().map(|applied| applied.index);
+    let is_applied = applied >= Some(log.last_index());
     let changes = log.cluster_changes_after(applied);
     let changes =
         changes.map_err(|error| Fault::Stopped(format!("cannot read the log: {error}")))?;
@@ -223,6 +228,9 @@ fn standing(
         // As in etcd, the flag has no effect on a member without a log.
         is_forcing: has_log && (options.force_new_cluster || raises_alone),
         is_sole_voter,
+        revision: is_applied.then(|| machine.store.revision()),
+        // Only a running member knows that.
+        is_unwritten: false,
     })
 }
 

@@ -203,11 +203,8 @@ impl crate::Node {
     /// The cluster, as this member describes it to a joiner.
     pub fn roster(&self) -> crate::admission::Roster {
         crate::admission::Roster {
-            cluster_id: self.identity().cluster_id,
-            incarnation: self.cluster().incarnation(),
-            members: self.cluster().members().cloned().collect(),
-            removed: self.cluster().removed().collect(),
             has_leader: self.has_leader(),
+            ..crate::admission::Roster::of(self.identity().cluster_id, &self.cluster())
         }
     }
 

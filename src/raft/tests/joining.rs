@@ -73,6 +73,7 @@ fn find_none() -> BoxFuture<'static, Result<KnownMember, Reason>> {
 fn known(node: &Node, own: Identity) -> KnownMember {
     let members = node.machine().member_list().into_iter();
     KnownMember {
+        is_awaited: false,
         own,
         members: members
             .map(|member| (member.id, member.peer_urls))

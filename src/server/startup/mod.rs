@@ -24,7 +24,7 @@ use kv_base::{Fault, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Bound, Url};
 use kv_overload::BUDGET;
-use kv_raft::admission::{self, Admission, Mode, Standing};
+use kv_raft::admission::{self, Admission, Mode, Roster, Ruling, Source, Standing};
 use kv_raft::{Fatal, Node};
 use kv_runtime::blocking::blocking;
 use kv_runtime::signals::{ShutdownCause, Signals};
@@ -60,7 +60,7 @@ const LOCK_WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// descriptors for connections.
 const RESERVED_FILES: u64 = 150;
 
-/// How often a member without others asks the addresses in its flags, and its callers, for their cluster.
+/// How often a member asks the other clusters that it knows of, to find out whether it may still run.
 const OTHER_CLUSTER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time that a stalled member gets to shut down cleanly before the process exits.
@@ -123,9 +123,9 @@ pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<Shut
 
     let ended = tokio::select! {
         ending = wait_for_signal_or_removal(&mut signals, &member, &node) => Ok(ending),
-        fault = running.serve(sockets.client, sockets.client_http) => Err(fault),
+        end = running.serve(sockets.client, sockets.client_http) => end,
         fault = directories.restart_if_covered() => Err(fault),
-        fault = meet_other_cluster(&member) => Err(fault),
+        end = meet_other_cluster(&member) => end,
         fault = recover::restart_on_request(&member.config, &node) => Err(fault),
     };
 
@@ -419,40 +419,79 @@ fn founds_alone(config: &Config) -> bool {
     config.join.is_empty() && !config.existing && !lists_others
 }
 
-/// Returns when this member is alone, and has found a cluster beside which it must not run.
-async fn meet_other_cluster(member: &Member) -> Fault {
+/// Returns when this member has found a cluster beside which it must not run.
+async fn meet_other_cluster(member: &Member) -> Result<ShutdownCause, Fault> {
     loop {
         tokio::time::sleep(OTHER_CLUSTER_INTERVAL).await;
-        if let Err(fault) = check_other_clusters(member).await {
-            return fault;
+        if let Some(end) = check_other_clusters(member).await {
+            return end;
         }
     }
 }
 
-/// Fails if this member is alone, and the addresses in its flags or its callers have a cluster that stops it.
-async fn check_other_clusters(member: &Member) -> Result<(), Fault> {
+/// Returns how this member ends, if another cluster stops it.
+async fn check_other_clusters(member: &Member) -> Option<Result<ShutdownCause, Fault>> {
     let config = &member.config;
     let node = &member.node;
-    let Some(standing) = Standing::of_lone(node) else {
-        return Ok(());
-    };
-
-    let network = Network::new(config, &member.tls);
-    let listed = network.listed_clusters(&standing).await;
-
-    // A restricted client could run a cluster with this ID. A cluster that was founded by accident has no users.
-    let mut at_callers = Vec::new();
-    if verifies_peers(config, &member.tls) || !member.data.is_auth_enabled() {
-        at_callers = network.clusters_at(member.callers.urls()).await;
+    let found = other_clusters(member).await;
+    if found.is_empty() {
+        return None;
     }
 
-    // A member may have joined during the requests.
-    let Some(standing) = Standing::of_lone(node) else {
-        return Ok(());
-    };
-    standing.check_listed(network.flag(), &listed)?;
-    let checked = standing.check_callers(&at_callers);
-    checked.map_err(|fault| repair::of(config).report_divergence(&fault, node.clock().wall_ms()))
+    // A member may have joined during the requests, or a client may have written.
+    let standing = Standing::of(node)?;
+    let urls = member_list::texts(&config.advertise_peer);
+    let (ruling, other, source) = found.into_iter().find_map(|(other, source)| {
+        let ruling = standing.judge(&urls, &other, source);
+        (ruling != Ruling::Run).then_some((ruling, other, source))
+    })?;
+
+    if ruling == Ruling::Stop {
+        let fault = standing.second_cluster(&other, source);
+        // The next start can ask the addresses in the flags again, but not a caller.
+        return Some(Err(match source {
+            Source::Caller => repair::of(config).report_divergence(&fault, node.clock().wall_ms()),
+            _ => fault,
+        }));
+    }
+
+    if ruling == Ruling::Rejoin {
+        repair::rejoin_recovered(node);
+    }
+    warn!(
+        "the cluster was recovered without this member, and continues with the data of another one. The files of this \
+         member are kept, and may have the only copy of some writes. To join that cluster, move its data directory aside, \
+         and start it as always. After --force-new-cluster without --join, it first needs a `member add`"
+    );
+    Some(Ok(log_removal(member)))
+}
+
+/// Returns the clusters that could stop this member.
+async fn other_clusters(member: &Member) -> Vec<(Roster, Source)> {
+    let config = &member.config;
+    let node = &member.node;
+    let network = Network::new(config, &member.tls);
+
+    if let Some(standing) = Standing::of(node).filter(|standing| !standing.has_others()) {
+        let mut found = network.listed_clusters(&standing).await;
+        // A restricted client could run a cluster with this ID. A cluster that was founded by accident has no users.
+        if verifies_peers(config, &member.tls) || !member.data.is_auth_enabled() {
+            found.extend(
+                network
+                    .rosters_at(member.callers.urls(), Source::Caller)
+                    .await,
+            );
+        }
+        return found;
+    }
+
+    let cluster = node.cluster();
+    let foreign = cluster
+        .members()
+        .filter(|peer| node.peers().is_foreign(peer.id));
+    let urls = foreign.flat_map(|peer| &peer.peer_urls);
+    let urls = urls.flat_map(|url| Url::parse(url)).collect();
+    network.rosters_at(urls, Source::Members).await
 }
 
 /// Returns true if the peer port accepts only members.
@@ -547,22 +586,26 @@ async fn wait_for_signal_or_removal(
             info!(signal = ending.name(), "received signal; shutting down");
             ending
         }
-        () = removed => {
-            error!(
-                "local-member-id" = format!("{:x}", node.identity().member_id),
-                "the member has been permanently removed from the cluster"
-            );
-            warn!(
-    "data-dir used by this member must be removed; move it aside until the cluster has all data that you need");
-            if founds_alone(&member.config) {
-                warn!(
-                    "before you start this member again, add --join with the addresses of the other members: without \
-                     data and without that flag, it founds a second, empty cluster"
-                );
-            }
-            ShutdownCause::Done
-        }
+        () = removed => log_removal(member),
     }
+}
+
+/// Logs etcd's lines of a removed member, for which scripts wait. Like etcd, it then exits with 0.
+fn log_removal(member: &Member) -> ShutdownCause {
+    error!(
+        "local-member-id" = format!("{:x}", member.identity().member_id),
+        "the member has been permanently removed from the cluster"
+    );
+    warn!(
+        "data-dir used by this member must be removed; move it aside until the cluster has all data that you need"
+    );
+    if founds_alone(&member.config) {
+        warn!(
+            "before you start this member again, add --join with the addresses of the other members: without \
+             data and without that flag, it founds a second, empty cluster"
+        );
+    }
+    ShutdownCause::Done
 }
 
 #[cfg(test)]

@@ -4,10 +4,12 @@
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, join_all};
-use kv_base::{Fault, Reason};
+use kv_base::{Fault, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Bound, Url};
-use kv_raft::admission::{KnownMember, Newcomer, PeerPort, Reply, Standing};
+use kv_raft::admission::{
+    KnownMember, Newcomer, PeerPort, Reply, Roster, Ruling, Source, Standing,
+};
 use kv_runtime::blocking::blocking;
 use kv_state::cluster::Cluster;
 use kv_storage::disk::RealDisk;
@@ -17,6 +19,7 @@ use tracing::warn;
 use crate::config::Config;
 use crate::member_list::{
     Callers, Members, fetch_roster, find_at, find_by_name, other_founders, others, resolve_all,
+    texts,
 };
 use crate::startup::listener::StartupListener;
 use crate::startup::tls_move::{self, Step};
@@ -74,40 +77,47 @@ impl<'a> Network<'a> {
         join_all(urls.into_iter().map(ask)).await
     }
 
-    /// The flag that lists the other members.
-    pub(super) fn flag(&self) -> &'static str {
-        match self.config.join[..] {
-            [] => "--initial-cluster",
-            _ => "--join",
-        }
+    /// Returns the clusters at the `urls`.
+    pub(super) async fn rosters_at(&self, urls: Vec<Url>, source: Source) -> Vec<(Roster, Source)> {
+        let replies = self.clusters_at(urls).await.into_iter();
+        let found = replies.flat_map(|reply| match reply {
+            Reply::Clusters(found) => found,
+            _ => Vec::new(),
+        });
+        found.map(|roster| (roster, source)).collect()
     }
 
-    /// Asks the addresses in the flags for clusters that may be meant to have this member.
-    pub(super) async fn listed_clusters(&self, standing: &Standing) -> Vec<Reply> {
+    /// Returns the clusters that the flags of a lone member lead to.
+    pub(super) async fn listed_clusters(&self, standing: &Standing) -> Vec<(Roster, Source)> {
         if standing.has_others() {
             return Vec::new();
         }
         if !self.config.join.is_empty() {
-            return self.clusters().await;
+            return self.rosters_at(self.others.clone(), Source::Join).await;
         }
         // As in etcd, other members with data ignore `--initial-cluster`.
         if !standing.is_recovered() {
             return Vec::new();
         }
 
-        let own = &Vec::from_iter(self.config.advertise_peer.iter().map(Url::to_string));
+        // That flag is often years old, and its addresses may have other uses now. So the name must match too.
         let ask = async |(name, urls): (String, Vec<Url>)| {
-            let mut replies = self.clusters_at(urls).await;
-            replies.retain(|reply| standing.is_split_from(reply, &name, own));
-            replies
+            let mut found = self.rosters_at(urls, Source::InitialCluster).await;
+            found.retain(|(roster, _)| roster.members.iter().any(|member| member.name == name));
+            found
         };
-        let replies = join_all(other_founders(self.config).into_iter().map(ask)).await;
-        replies.concat()
+        let found = join_all(other_founders(self.config).into_iter().map(ask)).await;
+        found.concat()
     }
 
     /// Fails if a member with this data must not start.
     pub(super) async fn check(self, standing: Standing) -> Result<(), Fault> {
-        standing.check_listed(self.flag(), &self.listed_clusters(&standing).await)?;
+        let urls = texts(&self.config.advertise_peer);
+        for (other, source) in self.listed_clusters(&standing).await {
+            if standing.judge(&urls, &other, source) != Ruling::Run {
+                return Err(standing.second_cluster(&other, source));
+            }
+        }
 
         let config = self.config;
         let id = standing.own.member_id;
@@ -125,9 +135,9 @@ impl<'a> Network<'a> {
 
         match (self.find_move(&standing).await, advice) {
             (None, _) => Ok(()),
-            (Some((old, new)), None) => standing.check_move(&old, &new),
+            (Some((old, new)), None) => check_move(&standing, &old, &new),
             (Some((old, new)), Some(advice)) if is_host_advertised => {
-                let checked = standing.check_move(&old, &new);
+                let checked = check_move(&standing, &old, &new);
                 checked.map_err(|_| Fault::Misconfigured(advice.into()))
             }
             // etcd starts with such URL flags, and its operators may update the member afterwards.
@@ -142,7 +152,7 @@ impl<'a> Network<'a> {
     async fn find_move(self, standing: &Standing) -> Option<(String, String)> {
         let id = standing.own.member_id;
         let old = standing.cluster.member(id)?.peer_urls.clone();
-        let new = Vec::from_iter(self.config.advertise_peer.iter().map(Url::to_string));
+        let new = texts(&self.config.advertise_peer);
         if old == new {
             return None;
         }
@@ -165,6 +175,23 @@ impl<'a> Network<'a> {
         let owner = blocking(move || wal::owner(&RealDisk, &dir)).await?;
         Some(owner.cluster_id)
     }
+}
+
+/// Checks a member whose `--host` gives the peer URLs `new`, while its cluster knows it at `old`.
+fn check_move(standing: &Standing, old: &str, new: &str) -> Result<(), Fault> {
+    let mismatch =
+        format!("the cluster knows this member at {old}, but --host and the TLS flags give {new}");
+    let update = format!(
+        "kv member update {:x} --peer-urls={new}",
+        standing.own.member_id
+    );
+    if standing.has_others() {
+        return Err(Fault::Misconfigured(reason!(
+            "{mismatch}. Restore these flags, or first run this with the --endpoints of a running member:  {update}"
+        )));
+    }
+    warn!("{mismatch}. Before other members can join, run:  {update}");
+    Ok(())
 }
 
 impl PeerPort for Network<'_> {
@@ -198,7 +225,7 @@ impl PeerPort for Network<'_> {
             // A member with files may have the only copy. It is not enough that a caller's cluster lists its address.
             let is_blank = self.listed.is_some();
             let is_own = match self.logged_cluster_id().await {
-                Some(id) => id == known.own.cluster_id,
+                Some(id) => id == known.own.cluster_id || known.is_awaited,
                 None => is_blank || known.has_run,
             };
             if is_own { Ok(known) } else { found }

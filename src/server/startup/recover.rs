@@ -26,17 +26,16 @@ use kv_raft::admission::{Reply, Standing};
 use kv_raft::{InitialCluster, InitialFlags, InitialState, Node, Options, Restore};
 use kv_runtime::blocking::blocking;
 use kv_runtime::clock::{Clock, RealClock};
+use kv_state::cluster;
 use kv_state::machine::founding;
 use kv_storage::disk::{self, Disk, RealDisk};
 use kv_text::{format_duration, quote_for_shell};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use super::{
-    environment, greeting, import, own_command, raft_options, repair, wait_for_directory,
-};
+use super::{environment, greeting, import, own_command, raft_options, repair, wait_for_directory};
 use crate::config::Config;
-use crate::member_list;
+use crate::member_list::{self, texts};
 use crate::tls::Tls;
 
 /// The subdirectory of the data directory that a recovery locks. It also holds an unfinished restore.
@@ -241,8 +240,9 @@ async fn restore(config: &Config, tls: &Tls) -> Result<Vec<Member>, Fault> {
     if !member_list::other_founders(config).is_empty() {
         let options = Options {
             data_dir: unfinished.clone(),
-            force_new_cluster: false,
-            raise_revision: false,
+            // The other members yield only to a forced cluster.
+            force_new_cluster: true,
+            raise_revision: true,
             ..raft_options(config, InitialFlags::default())
         };
         added = write_members(config, tls, options).await?;
@@ -387,7 +387,12 @@ fn expected_members(config: &Config, standing: &Standing) -> Vec<Member> {
     });
 
     for (member, number) in others.iter_mut().zip(1..) {
-        member.id = fastrand::u64(1..u64::MAX);
+        // A restored cluster has no former members. So it can use the IDs by which a founder recognizes its cluster.
+        member.id = if config.recover {
+            fastrand::u64(1..u64::MAX)
+        } else {
+            cluster::member_id(&member.peer_urls, &config.token)
+        };
         // A member's name is stored only after its first start.
         if member.name.is_empty() {
             let mut listed = founders.iter();
@@ -396,10 +401,6 @@ fn expected_members(config: &Config, standing: &Standing) -> Vec<Member> {
         }
     }
     others
-}
-
-fn texts(urls: &[Url]) -> Vec<String> {
-    urls.iter().map(Url::to_string).collect()
 }
 
 /// Describes how the recovered cluster gets its other members.

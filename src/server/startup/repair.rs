@@ -69,6 +69,20 @@ pub(crate) async fn rejoin(node: &Node, port: &dyn PeerPort) {
     }
 }
 
+/// Restarts the process as the member for which a recovered cluster waits. Returns only if that fails.
+pub(crate) fn rejoin_recovered(node: &Node) {
+    let now = node.clock().wall_ms();
+    if MEMBER
+        .get()
+        .is_some_and(|member| member.files.report_removal(now).is_ok())
+    {
+        warn!(
+            "a recovered cluster waits for this member, which has no data of its own; it moves its files aside and joins"
+        );
+        restart();
+    }
+}
+
 /// Restarts the process if the disk is full, or if the data is damaged or outdated. Bad data is
 /// first noted in the data directory. Returns if a restart cannot help.
 pub(crate) fn restart_after(fault: &Fault) {

@@ -10,6 +10,7 @@ use kv_base::{Fault, reason};
 use kv_net::{Bound, Settings, Url};
 use kv_raft::Node;
 use kv_runtime::notify_init;
+use kv_runtime::signals::ShutdownCause;
 use kv_runtime::supervisor::{Group, Tasks};
 use kv_runtime::task::Tracker;
 use kv_runtime::telemetry::raw;
@@ -150,21 +151,23 @@ impl Running {
         }
     }
 
-    /// Serves clients once the member is ready. Returns only when a task fails.
-    pub(crate) async fn serve(&self, client: Vec<Bound>, client_http: Vec<Bound>) -> Fault {
+    /// Serves clients once the member is ready. Returns only when a task fails, or another cluster stops it.
+    pub(crate) async fn serve(
+        &self,
+        client: Vec<Bound>,
+        client_http: Vec<Bound>,
+    ) -> Result<ShutdownCause, Fault> {
         let memory = monitor::watch_memory(self.node.clone(), self.background.stop.clone());
         self.background.spawn_graceful("memory", memory);
 
-        if let Err(fault) = self.prepare().await {
-            return fault;
-        }
+        self.prepare().await?;
         // Two members that start at the same moment cannot answer each other's first question. Both answer by now, so at
         // least one of them finds the other before it has acknowledged a write.
-        if let Err(fault) = super::check_other_clusters(&self.member).await {
-            return fault;
+        if let Some(end) = super::check_other_clusters(&self.member).await {
+            return end;
         }
         self.serve_clients(client, client_http);
-        self.failed().await
+        Err(self.failed().await)
     }
 
     /// Waits until this member is published and can vote, then starts lease expiry. Fails if a task fails meanwhile.

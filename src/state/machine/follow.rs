@@ -78,7 +78,7 @@ impl Machine {
     }
 
     /// Returns true if the cluster has no data. The user root may exist, to protect a new cluster.
-    fn is_unused(&self) -> bool {
+    pub fn is_unused(&self) -> bool {
         let names = [self.auth.users(), self.auth.roles()].concat();
         self.store.revision() == 1
             && self.lessor.is_empty()

@@ -229,7 +229,7 @@ impl Repair {
     }
 
     /// Makes the next start move away the files of this removed member.
-    pub(crate) fn report_removal(&self, now: i64) -> tables::Result<()> {
+    pub fn report_removal(&self, now: i64) -> tables::Result<()> {
         self.write(REMOVED, now, admission::REMOVED)
     }
 

@@ -63,6 +63,7 @@ impl Others {
     fn find(&self) -> Result<KnownMember, Reason> {
         let has_run = self.registered.lock().has_run;
         Ok(KnownMember {
+            is_awaited: false,
             own: self.identity(),
             members: [SILENT, FOLLOWER, LEADER].map(|id| (id, vec![])).into(),
             has_run,
