@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, join_all};
+use kv_api::etcdserverpb::Member;
 use kv_base::{Fault, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Bound, Url};
@@ -124,6 +125,8 @@ impl<'a> Network<'a> {
         let Some(own) = standing.cluster.member(id) else {
             return Ok(());
         };
+        self.check_copy(&standing, own).await?;
+
         let is_host_advertised = !config.host.is_empty() && !config.explicit.advertise_peer;
         let has_others = standing.cluster.members().any(|member| member.id != id);
         let advice = match tls_move::step(config, id, &own.peer_urls) {
@@ -146,6 +149,53 @@ impl<'a> Network<'a> {
                 Ok(())
             }
         }
+    }
+
+    /// Fails if this is a copy of member `own`'s data at the address of another member. Both would use one vote.
+    async fn check_copy(&self, standing: &Standing, own: &Member) -> Result<(), Fault> {
+        let config = self.config;
+        let urls = texts(&config.advertise_peer);
+        let is_here = |member: &&Member| member.peer_urls.iter().any(|url| urls.contains(url));
+        let has_address = config.explicit.advertise_peer || !config.host.is_empty();
+        // A force removes all other members.
+        if !has_address || is_here(&own) || config.force_new_cluster {
+            return Ok(());
+        }
+
+        // etcd reads the advertised URLs only at the first start, so they may be stale. Then the name still fits, and
+        // the member listens elsewhere.
+        let listed = standing.cluster.members().find(is_here);
+        let listens_here = config
+            .listen_peer
+            .iter()
+            .any(|url| config.advertise_peer.contains(url));
+        if own.name == config.name && !(listed.is_some() && listens_here)
+            || standing.cluster.members().len() == 1
+        {
+            return Ok(());
+        }
+
+        // The addresses may have changed while this member was down.
+        let network = Network::new(config, self.tls).with_peers_of(&standing.cluster, own.id);
+        let owner = match network.find().await {
+            Ok(known) if known.own.cluster_id == standing.own.cluster_id => {
+                Some(known.own.member_id)
+            }
+            _ => listed.map(|member| member.id),
+        };
+        let Some(owner) = owner.filter(|owner| *owner != own.id) else {
+            return Ok(());
+        };
+
+        Err(Fault::WrongFiles(format!(
+            "{} is a copy of the data of member {:x} at {}, but {} belongs to member {owner:x}. Move the copy aside, and start \
+             this member without data: it gets all data from the others. If they have no quorum, add --recover once to \
+             the command of one member with data. If the directory is no copy, correct the advertised peer URL",
+            config.data_dir.display(),
+            own.id,
+            own.peer_urls.join(","),
+            urls.join(",")
+        )))
     }
 
     /// Returns the peer URLs at which the cluster knows this member, and those of its flags, if they differ.
