@@ -164,7 +164,9 @@ fn take(typed: &mut FlagValues, key: &str, value: &Json) -> Result<(), Reason> {
         return take_section(typed, section, "", value);
     }
 
-    let flag = FoundFlag::find(&name).filter(|_| section_of(&name).is_none());
+    // Pacemaker's agent writes this flag's name at the top. etcd ignores it there, and kv always sets the option.
+    let is_in_place = section_of(&name).is_none() || name == "socket-reuse-address";
+    let flag = FoundFlag::find(&name).filter(|_| is_in_place);
     let flag = flag.ok_or_else(|| unknown(key))?;
     let is_ignored = matches!(flag, FoundFlag::Flag(flag) if flag.support == Support::Ignored);
     if value.is_null() || is_ignored {
