@@ -190,7 +190,9 @@ impl Node {
                  the one that `kv doctor --endpoints=ALL_MEMBERS` shows to have your data. {JOIN_AGAIN}"
             );
         }
+        // Bitnami's start script waits for this error of etcd, and then deletes the member's data.
         error!(
+            error = "cluster ID mismatch",
             "foreign-members" = ?raw(members),
             "other members belong to another cluster: they have another --initial-cluster-token, a backup was restored, \
              they were recovered without this member, or were started without their data. Find out which side has your \
