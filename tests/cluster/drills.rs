@@ -115,8 +115,10 @@ drills! {
         fault: "cluster $founders; lose_machine 2 3",
         health: 1,
         doctor: "--recover",
-        remedy: "crash 1; flags=--initial-cluster=m1=http://10.0.0.1:2380,m4=http://10.0.0.4:2380; once 1 --recover
-            start 1; write 1 recovered; start 4; ETCDCTL_ENDPOINTS=10.0.0.1:2379,10.0.0.4:2379",
+        remedy: "once 1 --recover; cp printed steps; write 1 recovered
+            for n in 2 3; do grep -F \"$n:2380 is gone\" steps >step; await ssh 10.0.0.1 \"$(suggestion step remove)\"; done
+            await at 1 member add m4 --peer-urls=http://10.0.0.4:2380; export $(grep ^ETCD_INITIAL_CLUSTER awaited | tr -d '\"')
+            flags=; start 4; ETCDCTL_ENDPOINTS=10.0.0.1:2379,10.0.0.4:2379",
         keeps: "before recovered",
     },
     first_member_lists_only_itself: Drill {

@@ -348,8 +348,8 @@ fn check_tls_flags(config: &Config, standing: &Standing) -> Result<(), Fault> {
 
 /// Returns the other members of a cluster without `--join`, each with a new ID.
 ///
-/// These are the members in the data, because `--initial-cluster` lacks those that were added after this one. But if that
-/// flag has an address that the data lacks, the operator has listed new machines.
+/// These are the members in the data, because `--initial-cluster` is often outdated. That flag counts only if the data has no
+/// other member, as after a restore.
 fn expected_members(config: &Config, standing: &Standing) -> Vec<Member> {
     if !config.join.is_empty() {
         return Vec::new();
@@ -364,17 +364,10 @@ fn expected_members(config: &Config, standing: &Standing) -> Vec<Member> {
     let members = standing.cluster.members().cloned();
     let (own, stored): (Vec<_>, Vec<_>) =
         members.partition(|member| member.id == standing.own.member_id);
-    let is_known = |founder: &Member| {
-        let mut urls = stored
-            .iter()
-            .chain(&own)
-            .flat_map(|member| &member.peer_urls);
-        urls.any(|url| founder.peer_urls.contains(url))
-    };
-    let mut others = if !stored.is_empty() && founders.iter().all(is_known) {
-        stored
-    } else {
+    let mut others = if stored.is_empty() {
         founders.clone()
+    } else {
+        stored
     };
 
     // No two members may have the same URL.
