@@ -52,7 +52,7 @@ use crate::startup::peer_port::Network;
 use crate::startup::running::Running;
 use crate::{member_list, v2_proxy};
 
-/// How often startup tries again to lock a data directory that another process has locked.
+/// How often startup tries again to lock a data directory that another process has locked, or reads an empty one.
 const LOCK_RETRY: Duration = Duration::from_millis(100);
 /// The interval between warnings while another process has locked the data directory.
 const LOCK_WARN_INTERVAL: Duration = Duration::from_secs(10);
@@ -240,7 +240,15 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted>
 
     recover::wait(config).await;
     import::run(config).await?;
-    let options = identify(config, &tls, &sockets.peer).await?;
+    let options = loop {
+        // `--recover-from` may put data into the directory while this member waits for the others.
+        let was_blank = is_blank(config).await;
+        tokio::select! {
+            biased;
+            options = identify(config, &tls, &sockets.peer) => break options?,
+            () = until_data_appears(config), if was_blank => {}
+        }
+    };
     log_line::log(config, has_data);
 
     wait_for_directory(config).await;
@@ -298,6 +306,19 @@ async fn wait_for_directory(config: &Config) {
                 "the data directory is in use by another process; waiting until that process stops"
             );
         }
+        tokio::time::sleep(LOCK_RETRY).await;
+    }
+}
+
+/// Returns true if the member has no files. An I/O error is reported when the directory is opened.
+async fn is_blank(config: &Config) -> bool {
+    let data = config.data_dir.clone();
+    let wal = config.wal_dir.clone();
+    blocking(move || kv_raft::is_blank(&RealDisk, &data, wal.as_deref()).unwrap_or(false)).await
+}
+
+async fn until_data_appears(config: &Config) {
+    while is_blank(config).await {
         tokio::time::sleep(LOCK_RETRY).await;
     }
 }

@@ -447,10 +447,7 @@ fn next_steps(config: &Config, added: &[Member]) -> String {
 
 /// Returns true if this member has no files, not even damaged ones, and is not being restored.
 pub(super) async fn is_empty(config: &Config) -> bool {
-    let data = config.data_dir.clone();
-    let wal = config.wal_dir.clone();
-    let is_blank = move || kv_raft::is_blank(&RealDisk, &data, wal.as_deref()).unwrap_or(false);
-    !is_running(config).await && blocking(is_blank).await
+    !is_running(config).await && super::is_blank(config).await
 }
 
 async fn is_running(config: &Config) -> bool {
