@@ -37,6 +37,10 @@ pub fn host_name() -> String {
     name.to_string_lossy().into_owned()
 }
 
+pub fn is_root() -> bool {
+    rustix::process::geteuid().is_root()
+}
+
 #[cfg(test)]
 mod tests {
     use std::io::ErrorKind;

@@ -10,6 +10,7 @@
 //! Both commands work beside the member's own process, which Kubernetes would restart at once. That process closes its
 //! files while [`DIRECTORY`] is locked. The lock ends with the command, so a killed command leaves no request behind.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -65,6 +66,7 @@ fn refusal(why: &str) -> Fault {
 }
 
 pub(super) async fn run(config: &Config) -> Result<(), Fault> {
+    check_user(config)?;
     check_own_files(config)?;
     let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
     check_others(config, &tls, &member_list::others(config)).await?;
@@ -83,6 +85,21 @@ pub(super) async fn run(config: &Config) -> Result<(), Fault> {
     RealDisk.remove(&directory).ok();
     kv_cmdline::show(&next_steps(config, &recovered?));
     Ok(())
+}
+
+/// Fails if root would leave files that the member's own user cannot open.
+fn check_user(config: &Config) -> Result<(), Fault> {
+    let member = config.data_dir.join("member");
+    let owner = member.metadata().map_or(0, |metadata| metadata.uid());
+    if owner == 0 || !kv_runtime::os::is_root() {
+        return Ok(());
+    }
+    Err(refusal(&format!(
+        "{} belongs to another user, who could not open the files that root writes. Run this command as the user of \
+         the member:  sudo -u '#{owner}' {}",
+        member.display(),
+        own_command()
+    )))
 }
 
 /// Fails unless this member has data for `--recover`, or none for `--recover-from`.
