@@ -11,13 +11,22 @@ use kv_offline::database;
 use kv_offline::database::Database;
 use kv_output::{JsonStyle, Page, Render};
 use kv_raft::{InitialCluster, InitialFlags};
+use kv_runtime::clock::{Clock, RealClock};
 use kv_runtime::interrupt;
+use kv_state::machine::founding::unused_revision;
 use kv_state::machine::snapshot::{ReadError, Status};
 use kv_text::{human_size, quote_for_shell};
 use serde_json::{Value, json};
 use tracing::info;
 
 use super::Globals;
+
+/// Returns the flags with which a snapshot at `revision` continues above all revisions that clients have seen. A fixed
+/// number would be too small after a recovery.
+pub(super) fn bump_flags(revision: i64) -> String {
+    let bump = unused_revision(revision, RealClock::default().wall_ms()) - revision;
+    format!("--bump-revision={bump} --mark-compacted")
+}
 
 /// Verify snapshots, and restore members from them
 #[derive(Debug, Args)]
@@ -221,7 +230,7 @@ impl Restore {
 
         if globals.voice == Voice::Own {
             let cluster_id = planned.identity(&status).cluster_id;
-            kv_cmdline::remark(self.next_steps(path, &data, cluster_id));
+            kv_cmdline::remark(self.next_steps(path, &data, cluster_id, status.revision));
         }
 
         let json = json!({ "data_dir": data.to_string_lossy(), "keys": status.total_keys });
@@ -229,7 +238,7 @@ impl Restore {
     }
 
     /// Says which cluster the restore has made, and how to start it.
-    fn next_steps(&self, file: &Path, data: &Path, cluster_id: u64) -> String {
+    fn next_steps(&self, file: &Path, data: &Path, cluster_id: u64, revision: i64) -> String {
         let [file, data] = [file, data].map(|path| quote_for_shell(&path.to_string_lossy()));
         let mut start = format!("kv server --data-dir={data}");
         if !self.wal_dir.is_empty() {
@@ -242,12 +251,20 @@ impl Restore {
         let others = members.map(|(name, _)| name.as_str());
         let others = Vec::from_iter(others.filter(|other| other != name)).join(", ");
 
+        // `--recover-from` takes only a snapshot with its SHA-256.
+        let instead = if self.skip_hash_check {
+            "start this one, and add the others:  docs/guides/members.md".into()
+        } else {
+            format!(
+                "on one member without data, add its usual flags to this:  kv server --recover-from={file}"
+            )
+        };
+
         let mut text = if others.is_empty() {
             format!(
                 "Restored the new cluster {cluster_id:x}. Its only member is {name}, at {}.\n\
                  To run it as one server, add its usual flags to this:  {start}\n\
-                 For three members, do not repeat this on each: they would be three clusters. Instead, on one member \
-                 without data, add its usual flags to this:  kv server --recover-from={file}",
+                 For three members, do not repeat this on each: they would be three clusters. Instead, {instead}",
                 self.initial_advertise_peer_urls
             )
         } else {
@@ -259,8 +276,11 @@ impl Restore {
         };
 
         if self.bump_revision == 0 {
-            text += "\nWarning: the revisions after the snapshot are used again, so a resumed watch can silently miss changes. \
-                     Restart the clients that watch or cache keys, or restore with --bump-revision=1000000000 --mark-compacted.";
+            text += &format!(
+                "\nWarning: the revisions after the snapshot are used again, so a resumed watch can silently miss changes. \
+                     Restart the clients that watch or cache keys, or restore each member with {}.",
+                bump_flags(revision)
+            );
         }
         text
     }
