@@ -126,14 +126,15 @@ fn is_certificate(path: &Path) -> bool {
 async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     if dirs.is_imported() {
         dirs.check_one_history()?;
-        if dirs.has_lost_data()? {
-            return Err(dirs::lost_data(dirs));
-        }
         let own = dirs.own().data;
         return Ok(vec![format!(
             "was already imported into {}.",
             own.display()
         )]);
+    }
+
+    if dirs.outdated().is_some() && dirs.data.join(DATABASE).is_dir() {
+        return Ok(vec!["was already imported.".into()]);
     }
 
     warn_of_other_databases(&dirs.data, &dirs.data.join("member/snap"));

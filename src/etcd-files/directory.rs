@@ -185,6 +185,26 @@ impl EtcdDirectory {
         })
     }
 
+    /// Returns the peer URLs of each other voter at the end of the log. An election needs a majority of these members.
+    pub(crate) fn other_voters(&self) -> Result<Vec<Vec<String>>> {
+        let mut members = self.members.clone();
+        self.log.entries(self.applied.index, &mut |entry| {
+            if let Request::Members(change, member) = self.decode(&entry)? {
+                members.change(&change, member, self.rules.max_learners);
+            }
+            Ok(())
+        })?;
+
+        members.current.remove(&self.log.metadata.member_id);
+        let voters = members
+            .current
+            .into_values()
+            .filter(|member| !member.is_learner);
+        Ok(voters
+            .map(|member| member.peer_urls.unwrap_or_default())
+            .collect())
+    }
+
     /// Converts the log entries that etcd has not applied to its database into entries of kv's log, and passes them to
     /// `keep`.
     pub fn convert_log(

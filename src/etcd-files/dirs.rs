@@ -1,15 +1,16 @@
-//! Where etcd's files and kv's files are, before and after an import.
+//! Where etcd's files and kv's files are during an import, and how kv's get to their usual place.
 //!
 //! ```text
-//! DATA/member/      etcd's files, until kv has a leader. From then on a plain file, on which etcd refuses to start
-//! DATA/member.etcd/ etcd's files from then on, until the operator deletes them
-//! DATA/kv.tmp/      an import that is running or was interrupted; the next start deletes it
-//! DATA/kv/          kv's data directory. It appears with one rename, when everything is synced
-//! DATA/kv/imported  the end of etcd's log at that time, to notice if etcd runs again
-//! DATA/kv.imported  a copy of it, so that the loss of DATA/kv never causes a second import
-//! WAL/kv.wal/       kv's log, if --wal-dir is set. An import never deletes it
-//! WAL/kv.wal.tmp/   that log until DATA/kv exists
+//! step          DATA/member      DATA/kv/member   DATA/member.etcd
+//! imported      etcd's files     kv's files                          etcd can still run
+//! locked out    a plain file     kv's files       etcd's files       the import is final
+//! moved         kv's files                        etcd's files       the member starts
 //! ```
+//!
+//! Each step is one rename, and the next start continues after a crash. The import writes `DATA/kv.tmp`, and renames it
+//! to `DATA/kv`. The file `DATA/kv/imported` has the end of etcd's log, to notice if etcd runs again.
+//!
+//! With `--wal-dir`, kv's log waits in `WAL/kv.wal`, and etcd's ends up in `WAL/wal.etcd`.
 
 use std::fs;
 use std::fs::File;
@@ -25,7 +26,6 @@ use kv_storage::disk;
 use kv_storage::disk::{Disk, RealDisk};
 use kv_text::quote_for_shell;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
-use tracing::info;
 
 use super::{DATABASE, SNAP_DIR, WAL_DIR, database, wal};
 
@@ -34,18 +34,21 @@ const OUTDATED_DIR: &str = "member.etcd";
 const OWN_DIR: &str = "kv";
 const UNFINISHED_DIR: &str = "kv.tmp";
 pub(super) const MARKER: &str = "imported";
-pub(super) const OUTER_MARKER: &str = "kv.imported";
+/// A copy of the marker, which builds before 0.1.0 wrote. They also ran the member in `DATA/kv`.
+const OUTER_MARKER: &str = "kv.imported";
 
 /// The directory of kv's log inside `--wal-dir`. The name ends in `.wal`, because etcd deletes a `--wal-dir` that has
 /// no such name, with all its contents.
 const OWN_WAL_DIR: &str = "kv.wal";
 const UNFINISHED_WAL_DIR: &str = "kv.wal.tmp";
+/// The same directory, once etcd's log has made room for its files.
+const MOVING_WAL_DIR: &str = "kv.moving.wal";
+const OUTDATED_WAL_DIR: &str = "wal.etcd";
 
 /// The text of the file that replaces etcd's directory.
 const NOTICE: &str = "\
-kv has imported this data directory. The current data is in ./kv.
-Keep this file: without it, etcd would start here, and serve outdated data or none.
-To return to etcd with all writes, use `kv utl export`.
+kv has imported this data directory, and its next start moves ./kv/member here.
+Keep this file: without it, etcd would start here, and serve no data.
 ";
 
 /// The directories that `--data-dir` and `--wal-dir` name.
@@ -55,7 +58,7 @@ pub struct Dirs {
     pub wal: Option<PathBuf>,
 }
 
-/// Returns the directories with kv's files. They differ from the given ones after an import.
+/// Returns the directories with kv's files. They differ from the given ones during an import.
 pub fn own_dirs(data_dir: &Path, wal_dir: Option<&Path>) -> (PathBuf, Option<PathBuf>) {
     let given = Dirs {
         data: data_dir.into(),
@@ -70,54 +73,168 @@ pub fn own_dirs(data_dir: &Path, wal_dir: Option<&Path>) -> (PathBuf, Option<Pat
 }
 
 impl Dirs {
+    /// Returns true if an import has written kv's files, and they are not in their usual place yet.
     pub fn is_imported(&self) -> bool {
-        self.markers().iter().any(|marker| marker.exists()) || self.is_etcd_locked_out()
+        let is_marked =
+            self.markers().iter().any(|marker| marker.exists()) || self.is_etcd_locked_out();
+        is_marked && self.data.join(OWN_DIR).join(MEMBER).is_dir()
+    }
+
+    /// Returns true if a start will replace `member`.
+    pub fn awaits_import(&self) -> bool {
+        self.is_imported() || self.has_etcd_files()
+    }
+
+    /// Returns the directory with etcd's outdated files, if an import has left one.
+    pub fn outdated(&self) -> Option<PathBuf> {
+        Some(self.data.join(OUTDATED_DIR)).filter(|dir| dir.is_dir())
     }
 
     fn is_etcd_locked_out(&self) -> bool {
         self.data.join(MEMBER).is_file()
     }
 
-    /// Replaces etcd's directory with a plain file, and keeps the directory under another name. Can be repeated. Blocks.
-    pub fn lock_out_etcd(&self) -> Result<()> {
+    /// Makes the import final, and moves kv's files into place. Blocks.
+    pub fn finish_import(&self) -> Result<()> {
         let [member, outdated] = [MEMBER, OUTDATED_DIR].map(|name| self.data.join(name));
-        if member.is_dir() {
-            // etcd may have run in another container while this member was waiting for a leader.
-            let _lock = database::lock(&self.data.join(DATABASE));
+        if self.is_imported() && member.is_dir() {
+            // etcd may have run in another container while this member was waiting for the others.
+            let _lock = disk::lock_dir(&self.data)?;
+            let _etcds_lock = database::lock(&self.data.join(DATABASE));
             self.check_one_history()?;
-            self.check_outdated_dir()?;
+            self.check_outdated_dirs()?;
 
             disk::replace_text(&RealDisk, &self.data, OUTDATED_DIR, NOTICE)?;
-            // Swap the two in one step if the file system can, because etcd starts empty without `member`.
-            if renameat_with(CWD, &member, CWD, &outdated, RenameFlags::EXCHANGE).is_err() {
-                fs::remove_file(&outdated)
-                    .map_err(|error| Fault::io("remove", &outdated, error))?;
-                RealDisk.rename(&member, &outdated)?;
+            replace_file(&outdated, &member)?;
+        }
+        self.move_into_place()
+    }
+
+    /// Completes an import that is final. Changes nothing in any other directory. Blocks.
+    pub fn move_into_place(&self) -> Result<()> {
+        let member = self.data.join(MEMBER);
+        let own = self.data.join(OWN_DIR);
+        self.rename_log()?;
+
+        if self.is_imported() && !member.is_dir() {
+            let _locks = (
+                disk::lock_dir(&self.data)?,
+                disk::lock_dir(&own.join(MEMBER))?,
+            );
+            // A script has wiped the member while etcd's files were still in place. So it wipes their copy too.
+            if !member.exists() && self.outdated().is_none() && self.has_had_no_leader() {
+                let mut dirs = self.own().wal.into_iter().chain([own.clone()]);
+                dirs.try_for_each(|dir| RealDisk.rename(&dir, &unused_name(&dir)))?;
+            } else {
+                self.place_inner_log()?;
+                replace_file(&member, &own.join(MEMBER))?;
             }
         }
-
-        if !self.is_etcd_locked_out() {
-            disk::replace_text(&RealDisk, &self.data, MEMBER, NOTICE)?;
+        if self.is_imported() {
+            return Ok(());
         }
 
-        if outdated.is_dir() {
-            info!(
-                "etcd's files are outdated, and etcd no longer starts on this data directory. They have the only \
-                 copy of any v2 keys. To delete them: {}",
-                self.removal()
-            );
+        if self.is_etcd_locked_out() {
+            return Err(Fault::WrongFiles(format!(
+                "{} is a plain file that kv's import has left, but kv's data in {} is missing. Put that back. To start \
+                 without data, or to restore a snapshot, move the file away",
+                member.display(),
+                own.display()
+            )));
         }
+        self.move_log()?;
+        self.remove_markers()
+    }
+
+    /// Gives kv's imported log in `--wal-dir` its name. That follows the rename of `DATA/kv`, so a crash can come between.
+    pub(super) fn rename_log(&self) -> Result<()> {
+        if let Some((unfinished, log)) = self.unfinished().wal.zip(self.own().wal)
+            && self.is_imported()
+            && unfinished.exists()
+            && !log.exists()
+        {
+            RealDisk.rename(&unfinished, &log)?;
+            RealDisk.sync_dir(&self.etcd_wal())?;
+        }
+        Ok(())
+    }
+
+    /// If `--wal-dir` is a subdirectory of `member`, gives kv's log that name.
+    fn place_inner_log(&self) -> Result<()> {
+        let own = self.data.join(OWN_DIR);
+        let [member, wal] =
+            [self.data.join(MEMBER), self.etcd_wal()].map(|path| absolute(&path).unwrap_or(path));
+        let Ok(inner) = wal.strip_prefix(member) else {
+            return Ok(());
+        };
+
+        let place = own.join(MEMBER).join(inner);
+        if !place.exists() {
+            RealDisk.rename(&own.join(WAL_DIR), &place)?;
+        }
+        RealDisk.sync_dir(&own.join(MEMBER))
+    }
+
+    /// In `--wal-dir`, replaces etcd's log with kv's. Their files have the same names, so all of etcd's move first.
+    fn move_log(&self) -> Result<()> {
+        let wal = self.etcd_wal();
+        let [log, moving, outdated] =
+            [OWN_WAL_DIR, MOVING_WAL_DIR, OUTDATED_WAL_DIR].map(|name| wal.join(name));
+
+        if log.exists() {
+            if !kv_storage::tables::exists(&RealDisk, &self.data.join(SNAP_DIR)) {
+                return Err(self.log_without_data(&log));
+            }
+            RealDisk.create_dir(&outdated)?;
+            move_files(&wal, &outdated)?;
+            RealDisk.rename(&log, &moving)?;
+            RealDisk.sync_dir(&wal)?;
+        }
+
+        if moving.exists() {
+            move_files(&moving, &wal)?;
+            // A repair may have saved old files there.
+            if fs::remove_dir(&moving).is_err() {
+                RealDisk.rename(&moving, &unused_name(&log))?;
+            }
+            RealDisk.sync_dir(&wal)?;
+        }
+        Ok(())
+    }
+
+    /// Removes what is left of `DATA/kv`. Other files in it stay.
+    fn remove_markers(&self) -> Result<()> {
+        let markers = self.markers();
+        if !markers.iter().any(|marker| marker.exists()) {
+            return Ok(());
+        }
+
+        let own = self.data.join(OWN_DIR);
+        for file in [own.join(MEMBER)].iter().chain(&markers) {
+            disk::remove_if_there(&RealDisk, file)?;
+        }
+        fs::remove_dir(own).ok();
         RealDisk.sync_dir(&self.data)
     }
 
-    /// Fails if the name for etcd's outdated files is taken.
-    fn check_outdated_dir(&self) -> Result<()> {
-        match self.data.join(OUTDATED_DIR) {
-            taken if taken.is_dir() => Err(Fault::WrongFiles(format!(
+    fn log_without_data(&self, log: &Path) -> Fault {
+        Fault::WrongFiles(format!(
+            "{} is the log of an earlier import, but its data in {} is missing. Mount that disk, or pass the --data-dir of \
+             that import. To give up its writes, move the log away",
+            log.display(),
+            self.data.display()
+        ))
+    }
+
+    /// Fails if a name for etcd's outdated files is taken.
+    fn check_outdated_dirs(&self) -> Result<()> {
+        let log = self.etcd_wal().join(OUTDATED_WAL_DIR);
+        match self.outdated().or(Some(log).filter(|log| log.is_dir())) {
+            Some(taken) => Err(Fault::WrongFiles(format!(
                 "kv needs the name {} for etcd's files; move that directory away",
                 taken.display()
             ))),
-            _ => Ok(()),
+            None => Ok(()),
         }
     }
 
@@ -126,25 +243,6 @@ impl Dirs {
             self.data.join(OWN_DIR).join(MARKER),
             self.data.join(OUTER_MARKER),
         ]
-    }
-
-    /// Reads the file that marks the directory as imported, or else its copy. Returns an empty string if neither
-    /// exists.
-    pub(super) fn marker(&self) -> Result<String> {
-        let texts = self.markers().map(|path| disk::read_text(&RealDisk, &path));
-        let first = texts.into_iter().find_map(Result::transpose);
-        Ok(first.transpose()?.unwrap_or_default())
-    }
-
-    /// Returns true if the directory was imported, but kv's files are gone.
-    pub fn has_lost_data(&self) -> Result<bool> {
-        let own = self.own();
-        Ok(self.is_imported() && kv_raft::is_blank(&RealDisk, &own.data, own.wal.as_deref())?)
-    }
-
-    /// Returns true if `--wal-dir` has the log of an imported member.
-    pub fn has_own_log(&self) -> bool {
-        self.own().wal.is_some_and(|wal| wal.exists())
     }
 
     /// Returns true if any of etcd's files is present. All kinds are checked, so that one damaged file does not hide
@@ -170,7 +268,7 @@ impl Dirs {
             || wal::read::files(&self.etcd_wal()).is_ok_and(|paths| paths.iter().any(is_log))
     }
 
-    /// Returns kv's directories after the import. None of them is inside etcd's directory `member`, which kv
+    /// Returns kv's directories until the import is final. None of them is inside etcd's directory `member`, which kv
     /// renames.
     pub fn own(&self) -> Dirs {
         let data = self.data.join(OWN_DIR);
@@ -203,42 +301,14 @@ impl Dirs {
         self.wal.clone().unwrap_or_else(|| self.data.join(WAL_DIR))
     }
 
-    /// The pattern for the files of etcd's log, if they are outside of its directory `member`.
-    fn separate_etcd_log(&self) -> Option<String> {
-        let wal = self.own().wal.and(self.wal.as_ref())?;
-        Some(format!("{}/0*.wal", quote(wal)))
-    }
-
-    /// The shell command that deletes etcd's outdated files.
-    fn removal(&self) -> String {
-        let log = self.separate_etcd_log().map(|log| format!(" {log}"));
-        let outdated = quote(&self.data.join(OUTDATED_DIR));
-        format!("rm -r {outdated}{}", log.unwrap_or_default())
-    }
-
-    /// The shell command that moves etcd's files aside, so that the next start continues with kv's.
-    fn keep_own(&self) -> String {
-        let member = self.data.join(MEMBER);
-        let mut steps = vec![move_aside(&member), format!("touch {}", quote(&member))];
-        if let Some(log) = self.separate_etcd_log() {
-            let dir = quote(&unused_name(&self.etcd_wal().join("etcd")));
-            steps.push(format!("mkdir {dir} && mv {log} {dir}"));
-        }
-        steps.join(" && ")
-    }
-
-    /// The shell command that moves kv's files aside, so that the next start imports again.
-    fn undo(&self) -> String {
-        let own = self.own();
-        let paths = [own.data, self.data.join(OUTER_MARKER)];
-        let mut steps = Vec::from_iter(paths.iter().chain(&own.wal).map(|path| move_aside(path)));
-
-        let [member, outdated] = [MEMBER, OUTDATED_DIR].map(|name| self.data.join(name));
-        if !member.is_dir() {
-            steps.push(move_aside(&member));
-            steps.push(format!("mv {} {}", quote(&outdated), quote(&member)));
-        }
-        steps.join(" && ")
+    /// The shell command that deletes etcd's outdated files, if there are any.
+    pub fn removal(&self) -> Option<String> {
+        let log = Some(self.etcd_wal().join(OUTDATED_WAL_DIR)).filter(|log| log.is_dir());
+        let dirs = [self.outdated()?].into_iter().chain(log);
+        Some(format!(
+            "rm -r {}",
+            Vec::from_iter(dirs.map(|dir| quote(&dir))).join(" ")
+        ))
     }
 
     /// Returns true if kv's files certainly have nothing but the import.
@@ -251,7 +321,7 @@ impl Dirs {
 
     /// After an import, fails if etcd runs on its old files, or has added to them.
     pub fn check_one_history(&self) -> Result<()> {
-        if self.is_etcd_locked_out() {
+        if !self.data.join(MEMBER).is_dir() {
             return Ok(());
         }
         if let Err(fault @ Fault::InUse(_)) = database::lock(&self.data.join(DATABASE)) {
@@ -266,10 +336,9 @@ impl Dirs {
             )));
         }
 
-        let imported = self.marker()?;
+        let own = self.own();
+        let imported = disk::read_text(&RealDisk, &own.data.join(MARKER))?.unwrap_or_default();
         let data = self.data.display();
-        let undo = self.undo();
-        let keep_own = self.keep_own();
         let fingerprint = wal::read::fingerprint(&self.etcd_wal());
         let change = match &fingerprint {
             Ok(None) => return Ok(()),
@@ -280,12 +349,14 @@ impl Dirs {
             }
         };
 
-        if self.has_lost_data()? {
-            return Err(Fault::Diverged(format!(
-                "{change}, and kv's data is missing. If other members run kv, move the directories of this one away, \
-                 and start it with --initial-cluster-state=existing. To import etcd's data again, on all members: {undo}"
-            )));
-        }
+        let undo = Vec::from_iter(
+            [own.data]
+                .iter()
+                .chain(&own.wal)
+                .map(|path| move_aside(path)),
+        )
+        .join(" && ");
+        let keep_own = format!("{} && touch {member}", move_aside(&self.data.join(MEMBER)));
         if fingerprint.is_ok() && self.has_had_no_leader() {
             return Err(Fault::Diverged(format!(
                 "{change}. kv never had a leader on this member, so here etcd's data is newer. Choose one history. Leave \
@@ -298,6 +369,29 @@ impl Dirs {
              keep kv's data: {keep_own}. To import etcd's data again: {undo}"
         )))
     }
+}
+
+/// Moves the directory `dir` to the place of the plain `file`, which may be missing. If the file system can, it swaps the
+/// two in one step, because etcd starts empty while there is no `member`.
+fn replace_file(file: &Path, dir: &Path) -> Result<()> {
+    if renameat_with(CWD, dir, CWD, file, RenameFlags::EXCHANGE).is_err() {
+        disk::remove_if_there(&RealDisk, file)?;
+        RealDisk.rename(dir, file)?;
+    }
+    let mut parents = [file, dir].into_iter().filter_map(Path::parent);
+    parents.try_for_each(|parent| RealDisk.sync_dir(parent))
+}
+
+/// Moves the files of a log to another directory.
+fn move_files(from: &Path, to: &Path) -> Result<()> {
+    for path in RealDisk.list(from)? {
+        let name = path.file_name().unwrap_or_default();
+        if kv_storage::wal::is_own(name) && !path.is_dir() {
+            RealDisk.rename(&path, &to.join(name))?;
+        }
+    }
+    RealDisk.sync_dir(to)?;
+    RealDisk.sync_dir(from)
 }
 
 /// Returns true if deleting the canonical directory `dir` would break `path`, also through a symbolic link. `path` must
@@ -340,31 +434,10 @@ fn head(path: &Path) -> Vec<u8> {
     read.map(|_| head).unwrap_or_default()
 }
 
-/// The error for an imported member whose files are gone. etcd's files lack its later writes and votes.
-pub fn lost_data(dirs: &Dirs) -> Fault {
-    let mut text = format!(
-        "kv has imported {} before, but its data in {} is missing. Put it back, or restore a snapshot there",
-        dirs.data.display(),
-        dirs.own().data.display(),
-    );
-    let has_etcd_dir = [MEMBER, OUTDATED_DIR]
-        .iter()
-        .any(|name| dirs.data.join(name).is_dir());
-    if has_etcd_dir {
-        text += ". To give up all writes since the import, on all members: ";
-        text += &dirs.undo();
-    }
-    Fault::WrongFiles(text)
-}
-
 /// Fails unless the directories for kv's files are unused, and on the same disk as etcd's.
 pub fn check_target(dirs: &Dirs) -> Result<()> {
     if let Some(log) = dirs.own().wal.filter(|log| log.exists()) {
-        return Err(Fault::WrongFiles(format!(
-            "{} is the log of an earlier import. If that was into another --data-dir, pass that one. Otherwise {}",
-            log.display(),
-            lost_data(dirs)
-        )));
+        return Err(dirs.log_without_data(&log));
     }
 
     let own = dirs.own().data;
@@ -372,7 +445,7 @@ pub fn check_target(dirs: &Dirs) -> Result<()> {
         let reason = format!("kv needs {} for its files; move it away", own.display());
         return Err(Fault::WrongFiles(reason));
     }
-    dirs.check_outdated_dir()?;
+    dirs.check_outdated_dirs()?;
 
     // Require the same disk: in a container, only etcd's disk may be persistent, and every restart would then import
     // again. A mount point also cannot be renamed.

@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use super::database::Contents;
 use super::directory::{EtcdDirectory, Rules};
-use super::dirs::{Dirs, MARKER, OUTER_MARKER, check_target, lost_data};
+use super::dirs::{Dirs, MARKER, check_target};
 use super::{DATABASE, ambiguity, database, wal};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -31,44 +31,21 @@ pub struct Options {
     pub rules: Rules,
     /// True with `--enable-v2`, so that clients may need the keys of the v2 API.
     pub needs_v2: bool,
-    /// True if `--initial-cluster` lists other members, from which lost data can be copied again.
-    pub has_others: bool,
 }
 
 /// Imports etcd's files, unless that was done before. After a failure, the directories are as they were. Blocks.
-pub fn run(dirs: &Dirs, options: &Options) -> Result<()> {
-    if dirs.is_imported() {
+///
+/// Returns the peer URLs of each other voter. [`Dirs::finish_import`] makes the import final.
+pub fn run(dirs: &Dirs, options: &Options) -> Result<Vec<Vec<String>>> {
+    let directory = if dirs.is_imported() {
         dirs.check_one_history()?;
+        EtcdDirectory::read(&dirs.data, &dirs.etcd_wal(), options.rules)
     } else {
-        import(dirs, options).map_err(|fault| explain(dirs, fault))?;
-    }
+        import(dirs, options)
+    };
 
-    if !dirs.data.join(OUTER_MARKER).exists() {
-        rename_log(dirs)?;
-        disk::replace_text(&RealDisk, &dirs.data, OUTER_MARKER, &dirs.marker()?)?;
-    }
-
-    if dirs.has_lost_data()? {
-        if !options.has_others {
-            return Err(lost_data(dirs));
-        }
-        warn!("{}", lost_data(dirs));
-        warn!("trying to get the data from the other members");
-    }
-    Ok(())
-}
-
-/// Renames kv's imported log in `--wal-dir` from its temporary name to its final name. A crash may have interrupted the
-/// import just before this step.
-fn rename_log(dirs: &Dirs) -> Result<()> {
-    if let Some((unfinished, log)) = dirs.unfinished().wal.zip(dirs.own().wal)
-        && unfinished.exists()
-        && !log.exists()
-    {
-        RealDisk.rename(&unfinished, &log)?;
-        RealDisk.sync_dir(&dirs.etcd_wal())?;
-    }
-    Ok(())
+    let voters = directory.and_then(|directory| directory.other_voters());
+    voters.map_err(|fault| explain(dirs, fault))
 }
 
 /// Adds advice to the error of an import.
@@ -89,7 +66,7 @@ fn explain(dirs: &Dirs, fault: Fault) -> Fault {
     Fault::CannotImport(reason.map(|text| text + ". etcd's files were not changed"))
 }
 
-fn import(dirs: &Dirs, options: &Options) -> Result<()> {
+fn import(dirs: &Dirs, options: &Options) -> Result<EtcdDirectory> {
     check_target(dirs)?;
     let _locks = (
         disk::lock_dir(&dirs.data)?,
@@ -128,6 +105,7 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
     })?;
     RealDisk.rename(&unfinished.data, &dirs.own().data)?;
     RealDisk.sync_dir(&dirs.data)?;
+    dirs.rename_log()?;
 
     report(&format!(
         "imported {} keys up to revision {} in {}. etcd's files are outdated from the first write on; to go back to \
@@ -141,7 +119,7 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
             "kv and etcd cannot be members of one cluster: this member serves clients once a majority runs kv",
         );
     }
-    Ok(())
+    Ok(directory)
 }
 
 pub(crate) const V2_WARNING: &str = "etcd has keys of the v2 API, and kv does not import those";

@@ -62,7 +62,8 @@ fn failure(fault: Fault) -> Failure {
 fn imported_as(path: &Path) -> Option<PathBuf> {
     let data_dir = path.ancestors().nth(3)?;
     let (own, _) = dirs::own_dirs(data_dir, None);
-    (path.ends_with("snap/db") && own != data_dir).then(|| own.join(DATABASE))
+    let is_outdated = path.ends_with("member.etcd/snap/db") && own.join(DATABASE).is_dir();
+    (is_outdated || path.ends_with("snap/db") && own != data_dir).then(|| own.join(DATABASE))
 }
 
 /// Fails if etcd's database was at `path` until an import.

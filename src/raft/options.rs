@@ -12,7 +12,6 @@ use kv_storage::wal;
 
 use super::fatal::Fatal;
 use super::initial::InitialFlags;
-use super::log::Hook;
 use super::peers::wire::Connect;
 use super::timing::Timing;
 
@@ -121,8 +120,6 @@ pub struct Environment {
     pub fatal: Fatal,
     /// The threads on which the member's tasks run. With `None`, all tasks run on the runtime that starts the member.
     pub threads: Option<Threads>,
-    /// Runs before the first entry of a leader is appended, and so before this member helps to commit one. It may block.
-    pub before_first_append: Option<Hook>,
 }
 
 impl Environment {
@@ -134,7 +131,6 @@ impl Environment {
             connect,
             fatal: Fatal::exit(),
             threads: None,
-            before_first_append: None,
         }
     }
 }

@@ -244,12 +244,7 @@ impl Side {
         if auto_tls && !options.is_empty() {
             warn!("ignoring {name} auto TLS since certs given");
         } else if auto_tls && !hosts.is_empty() {
-            // After an import from etcd, keep using the self-signed certificates in etcd's directory.
-            let dir = config
-                .etcd_dirs
-                .as_ref()
-                .map_or(&config.data_dir, |dirs| &dirs.data);
-            let dir = dir.join("fixtures").join(name);
+            let dir = config.data_dir.join("fixtures").join(name);
             let generated = make_certificate(&dir, &hosts, config.self_signed_years)?;
             (options.cert, options.key) = generated;
             // With auto TLS, do not verify certificates, because those of the other members are self-signed too.

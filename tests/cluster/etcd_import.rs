@@ -96,8 +96,20 @@ fn etcd_files(server: &Server, name: &str) -> BTreeMap<PathBuf, Vec<u8>> {
     files.map(|(path, bytes)| (relative(path), bytes)).collect()
 }
 
-/// Puts etcd's files back into their first place.
-fn let_etcd_in(server: &Server) {
+/// The line of a member that has imported etcd's files, and waits for the others.
+const WAITS: &str = "until a majority of the members runs kv";
+
+/// Gives a stopped member the layout in which builds before 0.1.0 ran it.
+fn use_former_layout(fixture: &Fixture, server: &Server) {
+    fixture.sh(&format!(
+        "cd {}; mkdir kv; mv member kv; touch member kv/imported kv.imported",
+        server.data_dir().display()
+    ));
+}
+
+/// In the former layout, puts etcd's files back into their first place.
+fn let_etcd_in(fixture: &Fixture, server: &Server) {
+    use_former_layout(fixture, server);
     let member = server.data_dir().join("member");
     fs::remove_file(&member).expect("a plain file");
     fs::rename(member.with_extension("etcd"), member).expect("etcd's files are kept");
@@ -162,7 +174,7 @@ fn bumped_revision_is_imported() {
 #[test]
 fn writes_survive_a_restart_and_the_removal_of_etcds_files() {
     let fixture = Fixture::new("3.6");
-    for wal in ["a log", "data/member/wal", "link"] {
+    for wal in ["a log", "data/member/wal", "data/member/log", "link"] {
         let mut server = fixture.server("early");
         let home = server.data_dir().with_file_name("");
         std::os::unix::fs::symlink("data/member/wal", home.join("link")).expect("a link");
@@ -175,6 +187,9 @@ fn writes_survive_a_restart_and_the_removal_of_etcds_files() {
                 &mut server,
                 "if etcd ran with --wal-dir, pass the same flag",
             );
+        }
+        if wal == "data/member/log" {
+            fs::rename(home.join("data/member/wal"), home.join(wal)).expect("moved");
         }
         server.add_flag(format!("--wal-dir={}", home.join(wal).display()));
         server.restart();
@@ -204,7 +219,7 @@ fn member_does_not_start_after_etcd_has_run_again() {
         String::from_utf8_lossy(&old.stderr).contains("outdated"),
         "{old:?}"
     );
-    let_etcd_in(&server);
+    let_etcd_in(&fixture, &server);
     fixture.sh(&format!("cp -r late/member {}", data.display()));
     assert_refused(&mut server, "Choose one history");
     assert!(!server.log().contains("is newer"), "{}", server.log());
@@ -237,8 +252,12 @@ fn choice_of_kvs_data_keeps_its_writes_and_etcds_files() {
     ctl(&server, &["put", "new", "value"]);
     server.stop();
 
-    let_etcd_in(&server);
-    fixture.sh(&format!("cp late/member/wal/* {}", log.display()));
+    let_etcd_in(&fixture, &server);
+    let former = "mkdir kv.wal; mv 0*.wal pair kv.wal; rm -r wal.etcd";
+    fixture.sh(&format!(
+        "(cd {0}; {former}); cp late/member/wal/* {0}",
+        log.display()
+    ));
     assert_refused(&mut server, "each may have writes that the other lacks");
     let offers = logged_command(&server, "To keep kv's data: ");
     let (first, _) = offers.split_once(". To ").expect("two offers");
@@ -251,7 +270,7 @@ fn choice_of_kvs_data_keeps_its_writes_and_etcds_files() {
 fn etcds_data_is_offered_first_after_a_trial_without_a_leader() {
     let fixture = Fixture::new("three");
     let mut tried = spawn_member(&fixture, "ahead", "ahead");
-    ask_until(|| tried.log(), |log| log.contains("serving peer traffic"));
+    ask_until(|| tried.log(), |log| log.contains(WAITS));
     tried.kill();
     let data = tried.data_dir();
     fixture.sh(&format!("cp -r continued/member {}", data.display()));
@@ -272,11 +291,11 @@ fn etcds_data_is_offered_first_after_a_trial_without_a_leader() {
 fn etcd_is_locked_out_once_kv_has_a_majority() {
     let fixture = Fixture::new("three");
     let first = spawn_member(&fixture, "ahead", "ahead");
-    ask_until(|| first.log(), |log| log.contains("serving peer traffic"));
-    assert!(first.data_dir().join(DB).exists());
+    ask_until(|| first.log(), |log| log.contains(WAITS));
+    assert!(first.data_dir().join(DB).is_file());
     let second = &start_members(&fixture, &["behind"])[0];
     for server in [&first, second] {
-        assert!(server.data_dir().join("member").is_file());
+        ask_until(|| server.data_dir().join(DB).is_dir(), |is_kvs| *is_kvs);
     }
 }
 
@@ -284,7 +303,7 @@ fn etcd_is_locked_out_once_kv_has_a_majority() {
 fn writes_of_etcd_while_kv_waits_for_a_majority_are_noticed() {
     let fixture = Fixture::new("three");
     let mut first = spawn_member(&fixture, "ahead", "ahead");
-    ask_until(|| first.log(), |log| log.contains("serving peer traffic"));
+    ask_until(|| first.log(), |log| log.contains(WAITS));
     fixture.sh(&format!(
         "cp -r continued/member {}",
         first.data_dir().display()
@@ -305,6 +324,7 @@ fn restored_data_in_place_of_etcds_files_is_not_ignored() {
     let mut server = fixture.server("early");
     server.restart();
     server.kill();
+    use_former_layout(&fixture, &server);
     let data = server.data_dir();
     fixture.sh(&format!(
         "cd {}; rm member; mkdir member; cp -r kv/member/snap member",
@@ -314,113 +334,72 @@ fn restored_data_in_place_of_etcds_files_is_not_ignored() {
 }
 
 #[test]
-fn interrupted_lockout_of_etcd_is_completed() {
+fn former_layout_is_moved_into_place() {
     let fixture = Fixture::new("3.6");
     let mut server = fixture.server("early");
-    let (data, before) = (server.data_dir(), etcd_files(&server, "member"));
-    server.restart();
-    for done in [
-        "touch member.etcd.tmp",
-        "touch member.etcd",
-        "mv member member.etcd",
-    ] {
-        server.kill();
-        let_etcd_in(&server);
-        fixture.sh(&format!("cd {}; {done}", data.display()));
-        server.restart();
-        assert!(data.join("member").is_file(), "{done}");
-        assert!(etcd_files(&server, "member.etcd") == before, "{done}");
-    }
-}
-
-#[test]
-fn logged_command_returns_to_the_data_of_the_import() {
-    let fixture = Fixture::new("3.6");
-    let mut server = fixture.server("young");
-    server.restart();
-    ctl(&server, &["put", "new", "value"]);
-    server.kill();
-    fs::remove_dir_all(server.data_dir().join("kv")).expect("removed");
-    assert_refused(&mut server, "but its data in");
-    run_without_loss(
-        &fixture,
-        &server,
-        &logged_command(&server, "on all members: "),
-    );
-    server.restart();
-    fixture.compare(&server, "young");
-}
-
-#[test]
-fn lost_data_of_kv_is_not_imported_again() {
-    let fixture = Fixture::new("3.6");
-    let mut server = fixture.server("early");
-    server.restart();
-    server.kill();
-    fixture.sh(&format!("rm -r {}/kv/*", server.data_dir().display()));
-    assert_refused(&mut server, "but its data in");
-    let data = server.data_dir().display().to_string();
-    assert!(!fixture.kv(&["adopt", "check", &data]).status.success());
-
-    // etcd has continued, so its files are the only data.
-    let_etcd_in(&server);
-    fixture.sh(&format!("cp -r late/member {data}"));
-    assert_refused(&mut server, "kv's data is missing");
-    assert!(!server.log().contains("To keep kv's data"));
-
-    // Simulate a data disk that is restored from before the import, so that only the separate log has the later writes.
-    let mut server = fixture.server("early");
-    let log = server.data_dir().with_file_name("log");
-    fs::rename(server.data_dir().join("member/wal"), &log).expect("moved");
+    let (data, log) = (server.data_dir(), server.data_dir().with_file_name("log"));
+    fs::rename(data.join("member/wal"), &log).expect("moved");
     server.add_flag(format!("--wal-dir={}", log.display()));
     server.restart();
+    ctl(&server, &["put", "new", "x"]);
     server.kill();
-    let_etcd_in(&server);
-    fixture.sh(&format!("rm -r {}/kv*", server.data_dir().display()));
-    let before = contents(&log);
-    assert_refused(&mut server, "but its data in");
-    assert!(contents(&log) == before);
 
-    // The restored disk has an interrupted import.
-    fs::create_dir(server.data_dir().join("kv.tmp")).expect("created");
-    assert_refused(&mut server, "is the log of an earlier import");
-    assert!(contents(&log) == before);
+    use_former_layout(&fixture, &server);
+    let former = "mkdir kv.wal; mv 0*.wal pair kv.wal; mv wal.etcd/* .; rmdir wal.etcd";
+    fixture.sh(&format!("cd {}; {former}", log.display()));
+    server.restart();
+    assert_eq!(ctl(&server, &["get", "new"]), "new\nx\n");
+    fixture.sh(&format!(
+        "cd {}; test \"$(echo *)\" = 'member member.etcd'",
+        data.display()
+    ));
+    assert!(!log.join("kv.wal").exists());
 }
 
 #[test]
-#[ignore = "full set: slow"]
-fn import_that_was_interrupted_between_its_two_renames_is_completed() {
-    let fixture = Fixture::new("3.6").with_old_database();
-    let mut server = fixture.server("replayed");
+fn missing_data_of_an_unfinished_move_is_no_empty_member() {
+    let fixture = Fixture::new("3.6");
+    let mut server = fixture.server("early");
+    server.restart();
+    server.kill();
+    use_former_layout(&fixture, &server);
+    fixture.sh(&format!("rm -r {}/kv/*", server.data_dir().display()));
+    assert_refused(&mut server, "but kv's data in");
+}
+
+/// The data disk is restored from before the import, so only the separate log has the later writes.
+#[test]
+fn log_of_kv_is_not_imported_over() {
+    let fixture = Fixture::new("3.6");
+    let mut server = fixture.server("early");
     let (data, log) = (server.data_dir(), server.data_dir().with_file_name("log"));
     fs::rename(data.join("member/wal"), &log).expect("moved");
     server.add_flag(format!("--wal-dir={}", log.display()));
     server.restart();
     server.kill();
-    fs::remove_file(data.join("kv.imported")).expect("removed");
-    fs::rename(log.join("kv.wal"), log.join("kv.wal.tmp")).expect("moved");
-    server.restart();
-    fixture.compare(&server, "late");
+
+    fixture.sh(&format!(
+        "cd {}; rm -r member; mv member.etcd member",
+        data.display()
+    ));
+    let before = contents(&log);
+    assert_refused(&mut server, "cannot import");
+    assert!(contents(&log) == before);
 }
 
 #[test]
-#[ignore = "full set: slow"]
-fn members_that_all_lost_the_data_of_kv_do_not_start_an_empty_cluster() {
+fn deleting_member_wipes_an_import_that_is_not_final() {
     let fixture = Fixture::new("three");
-    let mut servers = start_members(&fixture, &["ahead", "behind", "stale"]);
-    for server in &mut servers {
-        server.kill();
-        fixture.sh(&format!("rm -r {}/kv", server.data_dir().display()));
-        server.add_flag("--wait-for-disk=0s".into());
-    }
-    // A failed start must not leave files that look like data.
-    for _ in 0..2 {
-        servers.iter_mut().for_each(Server::spawn);
-        for server in &mut servers {
-            assert!(server.wait_ready_or_end().is_err(), "{}", server.log());
-            assert!(server.log().contains("but its data in"), "{}", server.log());
-        }
-    }
+    let mut tried = spawn_member(&fixture, "ahead", "ahead");
+    ask_until(|| tried.log(), |log| log.contains(WAITS));
+    tried.kill();
+
+    fs::remove_dir_all(tried.data_dir().join("member")).expect("removed");
+    tried.spawn();
+    ask_until(
+        || tried.log(),
+        |log| log.contains("this member has no data"),
+    );
 }
 
 #[test]
@@ -444,13 +423,13 @@ fn log_survives_the_removal_of_a_symbolic_link_in_etcds_directory() {
 }
 
 #[test]
-fn member_that_lost_the_data_of_kv_gets_it_from_the_others() {
+fn imported_member_without_its_directory_member_gets_the_data_from_the_others() {
     let fixture = Fixture::new("three");
     let mut servers = start_members(&fixture, &["ahead", "behind", "stale"]);
     ctl(&servers[0], &["put", "new", "x"]);
     let member = &mut servers[2];
     member.kill();
-    fixture.sh(&format!("rm -r {}/kv", member.data_dir().display()));
+    fixture.sh(&format!("rm -r {}/member", member.data_dir().display()));
     member.add_flag("--wait-for-disk=0s".into());
     member.restart();
     assert!(!member.log().contains("Importing"));
@@ -600,18 +579,19 @@ fn killed_import_starts_again() {
             server.add_flag(format!("--wal-dir={}", log.display()));
         }
         let before = etcd_files(&server, "member");
+        let is_imported = || data.join("kv").exists() || data.join("member.etcd").exists();
         // Kill at random times, until an import finishes.
-        while !data.join("kv").exists() {
+        while !is_imported() {
             server.spawn();
             wait_for_moment("the import begins", || {
                 server.log().contains("Importing it into")
             });
             let (start, delay) = (Instant::now(), longest.mul_f64(random.f64()));
-            while start.elapsed() < delay && !data.join("kv").exists() {
+            while start.elapsed() < delay && !is_imported() {
                 std::thread::yield_now();
             }
             server.kill();
-            longest = if data.join("kv").exists() {
+            longest = if is_imported() {
                 start.elapsed()
             } else {
                 kills = kills.saturating_sub(1);

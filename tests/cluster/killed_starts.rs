@@ -1,10 +1,12 @@
 //! A start that is killed after any of its syncs and renames can be repeated.
 
+use std::cell::OnceCell;
 use std::fs;
 use std::time::Duration;
 
 use super::join::with_one_configuration;
 use crate::harness::cluster::{count, put, save};
+use crate::harness::etcd_files::{Fixture, ctl};
 use crate::harness::fuse_disk::LossyDisk;
 use crate::harness::shell::{run, text};
 use crate::harness::{Server, TempDir, block_on, eventually, inject_delay, wait_until};
@@ -164,6 +166,36 @@ fn killed_force_new_cluster_can_be_repeated() {
 
         servers[0].restart();
         assert!(assert_works(&servers[0], 1) > before + 1_000_000);
+        is_interrupted
+    });
+}
+
+#[test]
+#[ignore = "full set: needs FUSE"]
+fn killed_import_loses_no_key_and_ends_in_the_usual_layout() {
+    let fixture = Fixture::new("3.6");
+    let dir = TempDir::new("killed-import");
+    let mut servers = [Server::prepare(dir.path(), &[])];
+    let data = servers[0].data_dir();
+    let copy = format!(
+        "cp -r young/member {0}; mv {0}/member/wal {0}/log",
+        data.display()
+    );
+    servers[0].add_flag(format!("--wal-dir={}/log", data.display()));
+
+    let expected = OnceCell::new();
+    at_each_step(&mut servers, 0, |attempt, servers| {
+        fixture.sh(&copy);
+        let is_interrupted = attempt.interrupt(|| {
+            servers[0].spawn();
+            attempt.until_frozen_or_ready(&servers[0]);
+            servers[0].kill();
+        });
+
+        servers[0].restart();
+        let keys = ctl(&servers[0], &["get", "", "--prefix"]);
+        assert!(!keys.is_empty() && *expected.get_or_init(|| keys.clone()) == keys);
+        assert!(data.join("member/snap/db").is_dir() && data.join("member.etcd/snap/db").is_file());
         is_interrupted
     });
 }

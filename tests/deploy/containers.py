@@ -114,7 +114,7 @@ def migration_survives_a_start_of_etcd_and_a_reboot(host, client):
         host.run(migration("docker start kv"))
         writer.check()
         stop(host, "kv")
-        assert "not a directory" in host.fails("docker start --attach etcd", timeout=60)
+        assert "is a directory" in host.fails("docker start --attach etcd", timeout=60)
         host.run("docker start kv; docker rm --volumes etcd")
         host.reboot()
     assert host.run("docker ps --format '{{.Image}}'") == IMAGE

@@ -272,7 +272,6 @@ impl Member {
                 ended.lock().get_or_insert(fault.to_string());
             }),
             threads: None,
-            before_first_append: None,
         };
         self.computer.spawn(async move {
             let identified = server.identify(&options, &environment);

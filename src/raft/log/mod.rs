@@ -24,7 +24,7 @@ use kv_api::kvpb;
 use kv_base::Fault;
 use kv_metrics as metrics;
 use kv_overload::BUDGET;
-use kv_runtime::blocking::{blocking, blocking_if};
+use kv_runtime::blocking::blocking_if;
 use kv_state::machine::{Command, command};
 use kv_storage::wal::{Done, Position, Recovered, Wal};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -595,10 +595,7 @@ const MESSAGE_BYTES: usize = 512 * 1024;
 #[derive(Clone)]
 pub(crate) struct LogStore {
     pub(crate) log: Arc<Log>,
-    pub(crate) before_first_append: Option<Hook>,
 }
-
-pub(crate) type Hook = Arc<dyn Fn() + Send + Sync>;
 
 impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> io::Result<Vec<Entry>>
@@ -690,10 +687,6 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        if let Some(hook) = self.before_first_append.take() {
-            blocking(move || hook()).await;
-        }
-
         let done = Box::new(move |result: Result<(), Arc<Fault>>| {
             callback.io_completed(result.map_err(|fault| io::Error::other(fault.to_string())));
         });

@@ -46,10 +46,7 @@ fn open(disk: Arc<dyn Disk>, dir: &Path, options: wal::Options, tail_bytes: usiz
     let fatal = Box::new(|fault: &Fault| panic!("{fault}"));
     let (wal, recovered) = Wal::open(disk, dir, options, fatal).expect("a new log");
     let log = Log::new(wal, &recovered, 1, tail_bytes).expect("our own records");
-    LogStore {
-        log,
-        before_first_append: None,
-    }
+    LogStore { log }
 }
 
 /// The minimal state machine that openraft's suite needs.

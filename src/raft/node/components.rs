@@ -13,9 +13,9 @@ use tokio::sync::mpsc;
 use crate::apply::applier::{Adapter, Applier, OverQuota};
 use crate::apply::install::Installer;
 use crate::apply::snapshot;
+use crate::log::LogStore;
 use crate::log::entry::{Runtime, Types};
 use crate::log::retention::Retention;
-use crate::log::{Hook, LogStore};
 use crate::options::{Environment, Options};
 use crate::peers::link::Links;
 use crate::peers::network::Network;
@@ -69,7 +69,6 @@ impl Components {
         config: Config,
         links: &Arc<Links>,
         tasks: &Tasks,
-        before_first_append: Option<Hook>,
     ) -> Result<Raft<Types, Adapter>, Fault> {
         let Applier { log, state, .. } = &*self.applier;
         let opened = snapshot::meta(&state.machine.read()).map_err(|error| cannot_start(&error))?;
@@ -80,10 +79,7 @@ impl Components {
             retention: self.retention.clone(),
             log: log.clone(),
         };
-        let mut store = LogStore {
-            log: log.clone(),
-            before_first_append,
-        };
+        let mut store = LogStore { log: log.clone() };
 
         let committed = store
             .read_committed()

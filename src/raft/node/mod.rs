@@ -258,8 +258,7 @@ impl Node {
             tasks.clone(),
         ));
 
-        let hook = environment.before_first_append.clone();
-        let raft = components.build(config, &links, &tasks, hook).await?;
+        let raft = components.build(config, &links, &tasks).await?;
         let term = raft.metrics().borrow_watched().current_term;
         let role = Arc::new(Role::new(term));
 

@@ -153,8 +153,8 @@ impl Node {
         let fault = Fault::Diverged(
             "this member has committed entries that the leader lacks: etcd has run again after other members moved to \
              kv, so there are two histories. To keep that of kv, move the directories of this member away, and start \
-             it with --initial-cluster-state=existing. To keep that of etcd, stop all members, and move kv, kv.imported \
-             and kv.wal out of their directories. Where member is a plain file, replace it with member.etcd"
+             it with --initial-cluster-state=existing. To keep that of etcd, stop all members, and on each, move \
+             member away, and rename member.etcd to member"
                 .into(),
         );
         self.end(&fault);

@@ -124,7 +124,13 @@ fn names(disk: &dyn Disk, dir: &Path) -> tables::Result<Vec<String>> {
 
 /// Logs what etcd logs about the `names` in the data directory.
 fn log_contents(path: &Path, names: &[String]) {
-    let ours = ["member", "fixtures", LOST_AND_FOUND, "imported", "recovery"];
+    let ours = [
+        "member",
+        "fixtures",
+        LOST_AND_FOUND,
+        "member.etcd",
+        "recovery",
+    ];
     for name in names.iter().filter(|name| !ours.contains(&name.as_str())) {
         warn!(
             filename = %name,

@@ -132,7 +132,6 @@ pub fn environment() -> (Environment, FatalErrors) {
         connect: Arc::new(Alone),
         fatal: Fatal::new(move |fault| reported.lock().push(fault.to_string())),
         threads: None,
-        before_first_append: None,
     };
     (environment, reasons)
 }

@@ -75,7 +75,6 @@ async fn linearizable_read_on_a_sole_voter_waits_for_committed_entries() {
     let next = entry::log_id(node.term(), node.status().applied + 1);
     let mut log = LogStore {
         log: node.log().clone(),
-        before_first_append: None,
     };
     log.save_committed(Some(next)).await.expect("noted");
     let mut read = Box::pin(node.read_index());

@@ -73,7 +73,6 @@ impl Host {
             connect: Arc::new(self.net.clone()),
             fatal: Fatal::new(|fault| panic!("{fault}")),
             threads: None,
-            before_first_append: None,
         }
     }
 

@@ -97,7 +97,6 @@ async fn member_that_has_voted_ignores_the_initial_flags() {
     let opened = Opened::open(&options, &environment().0).expect("its own flags");
     let mut store = LogStore {
         log: opened.log.clone(),
-        before_first_append: None,
     };
     let vote = entry::Vote::new(3, 7);
     store.save_vote(&vote).await.expect("no disk error");

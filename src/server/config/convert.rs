@@ -36,7 +36,6 @@ pub(crate) fn convert(typed: &FlagValues) -> Result<Config, Reason> {
             given => PathBuf::from(given),
         },
         wal_dir: (!typed.wal_dir.is_empty()).then(|| PathBuf::from(&typed.wal_dir)),
-        etcd_dirs: None,
         initial_cluster: InitialCluster::parse(&typed.initial_cluster),
         discovery: discovery(typed),
         existing: typed.initial_cluster_state == "existing",

@@ -39,7 +39,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use kv_base::Reason;
-use kv_etcd_files::dirs::Dirs;
 use kv_net::{Settings, Url, tls};
 use kv_raft::InitialCluster;
 use kv_runtime::threads;
@@ -67,9 +66,6 @@ pub struct Config {
     pub(crate) flags: FlagValues,
     pub(crate) data_dir: PathBuf,
     pub(crate) wal_dir: Option<PathBuf>,
-    /// The data and WAL directories from the flags, if etcd created them. kv then keeps its own files in
-    /// subdirectories, which `data_dir` and `wal_dir` name.
-    pub(crate) etcd_dirs: Option<Dirs>,
     pub(crate) initial_cluster: InitialCluster,
     /// How to discover the initial members if `initial_cluster` does not list them.
     pub(crate) discovery: Option<Source>,

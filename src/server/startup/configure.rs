@@ -12,7 +12,6 @@ use tracing::{info, warn};
 
 use crate::config::{Config, LogRefusal, config_file};
 use crate::flags::{Conflict, FlagValues, Note};
-use crate::startup::import;
 use crate::{config, flags, v2_proxy};
 
 /// A configuration error that prevents the server from starting.
@@ -116,9 +115,6 @@ fn complete(mut config: Config) -> Result<Configured, Fault> {
     config.flags.cache_bytes = config.cache_bytes.min(limit / 4);
 
     let is_proxy = v2_proxy::is_wanted(&config)?;
-    if !is_proxy {
-        config = import::with_own_dirs(config);
-    }
     Ok(Configured { config, is_proxy })
 }
 

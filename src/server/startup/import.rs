@@ -1,46 +1,76 @@
 //! Starts a member on etcd's data directory. [`kv_etcd_files::import`] does the work.
+//!
+//! Assume that an operator or kubeadm tries kv on one member, and then returns to etcd. So etcd's files stay in place
+//! until a majority runs kv. The member neither votes nor appends before that. When a write commits, etcd can therefore
+//! no longer start on a majority.
 
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use http::StatusCode;
 use kv_base::Fault;
 use kv_etcd_files::directory::Rules;
 use kv_etcd_files::dirs::Dirs;
 use kv_etcd_files::import;
+use kv_net::{Bound, Url};
+use kv_raft::Timing;
 use kv_runtime::blocking::blocking;
 use kv_state::machine::command;
-use tracing::error;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{info, warn};
 
+use super::listener::StartupListener;
+use super::recover;
 use crate::config::Config;
-use crate::member_list;
+use crate::member_list::Callers;
+use crate::peer_dialer;
+use crate::tls::Tls;
 
-/// If the flags name etcd's directories, returns `config` with the subdirectories for kv's files in their place.
-pub(crate) fn with_own_dirs(config: Config) -> Config {
-    let given = Dirs {
+/// The pause between two questions to a member that does not run kv yet.
+const PAUSE: Duration = Duration::from_millis(50);
+/// A member that still imports accepts the connection, and answers once it is done.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(super) fn dirs(config: &Config) -> Dirs {
+    Dirs {
         data: config.data_dir.clone(),
         wal: config.wal_dir.clone(),
-    };
-    let names_etcd_dirs = given.is_imported() || given.has_own_log() || given.has_etcd_files();
-    if !names_etcd_dirs {
-        return config;
-    }
-
-    // A member that has lost the data that it imported from etcd may join a running cluster, but must not start a new,
-    // empty cluster. An I/O error is ignored here, because the import reports it later.
-    let has_lost_data = given.has_lost_data().unwrap_or(false);
-    let own = given.own();
-    Config {
-        data_dir: own.data,
-        wal_dir: own.wal,
-        existing: config.existing || has_lost_data,
-        etcd_dirs: Some(given),
-        ..config
     }
 }
 
-/// Imports etcd's files at the first start. At later starts, checks that etcd has not run since.
-pub(crate) async fn run(config: &Config) -> Result<(), Fault> {
-    let Some(dirs) = config.etcd_dirs.clone() else {
-        return Ok(());
-    };
+/// Completes an import that an earlier process has made final.
+pub(super) async fn move_into_place(config: &Config) -> Result<(), Fault> {
+    let dirs = dirs(config);
+    blocking(move || dirs.move_into_place()).await
+}
 
+/// Imports etcd's files, if there are any. `sockets` are the bound peer addresses of this member.
+pub(super) async fn run(config: &Config, tls: &Tls, sockets: &[Bound]) -> Result<(), Fault> {
+    let dirs = dirs(config);
+    if dirs.has_etcd_files() {
+        let voters = convert(config).await?;
+        if !config.force_new_cluster && !config.recover {
+            let callers = Callers::default();
+            let settings = tls.peer_listener(config);
+            let listener = StartupListener::for_peers(config, None, &callers, sockets, &settings);
+            let _listener = listener.map_err(Fault::no_resource)?;
+            wait_for_majority(config, tls, &voters, &callers).await;
+        }
+    }
+
+    let finished = blocking(move || dirs.finish_import().map(|()| dirs.removal()));
+    if let Some(removal) = finished.await? {
+        info!(
+            "etcd's files are outdated, and etcd no longer starts on this data directory. They have the only copy of any \
+             v2 keys. To delete them: {removal}"
+        );
+    }
+    Ok(())
+}
+
+async fn convert(config: &Config) -> Result<Vec<Vec<String>>, Fault> {
     let [election, heartbeat] =
         [config.election, config.heartbeat].map(|duration| duration.as_millis() as u64);
     let options = import::Options {
@@ -51,15 +81,68 @@ pub(crate) async fn run(config: &Config) -> Result<(), Fault> {
         },
         // etcd serves the v2 API only if the flag is set.
         needs_v2: config.enable_v2 && config.explicit.enable_v2,
-        has_others: !member_list::others(config).is_empty(),
     };
+    let dirs = dirs(config);
     blocking(move || import::run(&dirs, &options)).await
 }
 
-/// Ends the process if etcd cannot be locked out. The member must not help to commit a write while etcd could still start.
-pub(crate) fn lock_out_etcd(dirs: &Dirs) {
-    if let Err(fault) = dirs.lock_out_etcd() {
-        error!(error = %fault, "stopping: cannot replace etcd's outdated directory");
-        std::process::exit(1);
+/// Returns once this member and the other `voters` that run kv are a majority. One running member is enough, also if it
+/// is only a caller: it has seen such a majority, and may know of later changes of members.
+async fn wait_for_majority(config: &Config, tls: &Tls, voters: &[Vec<String>], callers: &Callers) {
+    let mut answers =
+        FuturesUnordered::from_iter(voters.iter().map(|urls| until_kv_answers(tls, urls)));
+    let mut missing = voters.len().div_ceil(2);
+    let mut log_at = Instant::now();
+
+    while missing > 0 && callers.urls().is_empty() {
+        match timeout(PAUSE, answers.next()).await {
+            Ok(Some(Answer::Runs)) => return,
+            Ok(_) => missing -= 1,
+            Err(_) if Instant::now() < log_at => {}
+            Err(_) => {
+                log_at += LOG_INTERVAL;
+                warn!(
+                    missing,
+                    "no quorum: waiting until a majority of the members runs kv. Until then, etcd can still start on this \
+                     data directory. If the others are lost for good, run this once:  {}",
+                    recover::command()
+                );
+            }
+        }
+
+        // `--recover` makes the import final by itself.
+        recover::wait(config).await;
+        if !dirs(config).is_imported() {
+            return;
+        }
+    }
+}
+
+enum Answer {
+    Runs,
+    Starts,
+}
+
+async fn until_kv_answers(tls: &Tls, urls: &[String]) -> Answer {
+    let dialer = tls.dialer.clone().connecting_within(Timing::TCP_CONNECT);
+    let mut log_at = Instant::now() + LOG_INTERVAL;
+    loop {
+        for url in urls.iter().flat_map(|url| Url::parse(url)) {
+            let error = match dialer.get(&url.target(), "/members", REQUEST_TIMEOUT).await {
+                Ok(page) if page.headers.contains_key(peer_dialer::INCARNATION) => {
+                    return Answer::Runs;
+                }
+                Ok(page) if page.status == StatusCode::SERVICE_UNAVAILABLE => {
+                    return Answer::Starts;
+                }
+                Ok(_) => "it still runs etcd".into(),
+                Err(error) => error.to_string(),
+            };
+            if Instant::now() >= log_at {
+                log_at = Instant::now() + LOG_INTERVAL;
+                warn!(address = %url, error, "another member does not answer as kv");
+            }
+        }
+        sleep(PAUSE).await;
     }
 }

@@ -12,7 +12,7 @@ use kv_runtime::os::Mounts;
 use kv_storage::disk::RealDisk;
 use tracing::warn;
 
-use super::repair;
+use super::{import, repair};
 use crate::config::Config;
 
 /// How often the directories are checked if the kernel does not report mounts.
@@ -34,7 +34,14 @@ impl Directories {
     pub(crate) fn of(config: &Config) -> Directories {
         let data_dir = config.data_dir.clone();
         let wal_dir = config.wal_dir.clone();
-        let paths = [Some(data_dir.join("member")), wal_dir.clone()];
+
+        // An import replaces `member`, and with it a log directory inside.
+        let given = import::dirs(config);
+        let paths = if given.awaits_import() {
+            [Some(data_dir.clone()), given.own().wal.and(wal_dir.clone())]
+        } else {
+            [Some(data_dir.join("member")), wal_dir.clone()]
+        };
         let ids = paths.iter().flatten().filter_map(|path| {
             let path = std::path::absolute(path).ok()?;
             let mut existing = path.ancestors().filter(|path| id(path).is_some());

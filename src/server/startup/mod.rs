@@ -5,7 +5,7 @@
 
 pub(crate) mod configure;
 pub(crate) mod greeting;
-pub(crate) mod import;
+mod import;
 pub(crate) mod late_disk;
 pub(crate) mod listener;
 pub(crate) mod log_line;
@@ -208,6 +208,7 @@ impl From<Fault> for NotStarted {
 
 async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted> {
     let logins = Logins::open(config).map_err(Fault::Misconfigured)?;
+    import::move_into_place(config).await?;
     if config.init {
         initialize(config).await?;
         return Err(NotStarted::Initialized);
@@ -239,7 +240,8 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted>
     let listener = listener.map_err(Fault::no_resource)?;
 
     recover::wait(config).await;
-    import::run(config).await?;
+    import::run(config, &tls, &sockets.peer).await?;
+    recover::wait(config).await;
     let options = loop {
         // `--recover-from` may put data into the directory while this member waits for the others.
         let was_blank = is_blank(config).await;
@@ -332,7 +334,7 @@ fn announce_data_dir(config: &Config) -> bool {
     }
 
     // Ignore I/O errors here: they are reported when the directory is opened.
-    let initialized = config.etcd_dirs.is_some() || config.data_dir.join("member").is_dir();
+    let initialized = config.data_dir.join("member").is_dir();
     if !initialized {
         info!(
             "data-dir" = dir,
@@ -407,7 +409,7 @@ async fn identify(
 
 /// `--init`: creates the cluster. It binds no address, so the member of this machine may already run and wait.
 async fn initialize(config: &Config) -> Result<(), NotStarted> {
-    if config.etcd_dirs.is_some() {
+    if import::dirs(config).awaits_import() {
         let reason = "--init: the data directory has etcd's data; start this member without --init";
         return Err(Fault::WrongFiles(reason.into()).into());
     }
@@ -571,9 +573,6 @@ async fn start_member(
         repair::restart_after(fault);
         std::process::exit(1);
     });
-    if let Some(dirs) = config.etcd_dirs.clone() {
-        environment.before_first_append = Some(Arc::new(move || import::lock_out_etcd(&dirs)));
-    }
 
     options.rules.verifies_clients = tls
         .client

@@ -105,19 +105,13 @@ fn check_user(config: &Config) -> Result<(), Fault> {
 /// Fails unless this member has data for `--recover`, or none for `--recover-from`.
 fn check_own_files(config: &Config) -> Result<(), Fault> {
     let is_blank = kv_raft::is_blank(&RealDisk, &config.data_dir, config.wal_dir.as_deref())?;
-    let etcd_dir = config.etcd_dirs.as_ref().map(|dirs| &dirs.data);
     let dir = config.data_dir.display();
 
     if config.recover && is_blank {
-        return Err(refusal(&match etcd_dir {
-            Some(_) => format!(
-                "this member has no data of kv yet. Start it once, so that it imports etcd's data into {dir}"
-            ),
-            None => format!(
-                "this member has no data in {dir}. Give this command all flags of the member, or choose another member. \
-                 If no member has data, restore a backup with --recover-from=FILE"
-            ),
-        }));
+        return Err(refusal(&format!(
+            "this member has no data in {dir}. Give this command all flags of the member, or choose another member. If no \
+             member has data, restore a backup with --recover-from=FILE"
+        )));
     }
 
     if !config.recover {
@@ -125,9 +119,8 @@ fn check_own_files(config: &Config) -> Result<(), Fault> {
             .map_err(|failure| refusal(&failure.message.unwrap_or_default()))?;
     }
 
-    let has_data = !is_blank || etcd_dir.is_some();
-    if !config.recover && has_data {
-        let old = etcd_dir.cloned().unwrap_or(config.data_dir.join("member"));
+    if !config.recover && !is_blank {
+        let old = config.data_dir.join("member");
         let old = quote_for_shell(old.to_string_lossy().trim_end_matches('/'));
         let now = RealClock::default().wall_ms() / 1000;
         return Err(refusal(&format!(
@@ -211,7 +204,7 @@ async fn continue_alone(config: &Config, tls: &Tls) -> Result<Vec<Member>, Fault
             "this member runs, and has a leader or hangs. To find out which:  kv doctor{flags}"
         ))
     })?;
-    import::run(config).await?;
+    import::run(config, tls, &[]).await?;
 
     let options = Options {
         force_new_cluster: true,

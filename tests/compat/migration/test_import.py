@@ -45,7 +45,11 @@ def stop(*members, how=signal.SIGKILL):
 def let_etcd_in(member):
     """Puts etcd's files back into their first place."""
     if (member.data / "member.etcd").is_dir():
-        run("sh", "-c", f"cd {member.data} && rm member && mv member.etcd member")
+        run("sh", "-c", f"cd {member.data} && rm -r member && mv member.etcd member")
+
+
+def is_imported(member):
+    return (member.data / "kv").exists() or (member.data / "member.etcd").exists()
 
 
 def serves(member):
@@ -119,7 +123,7 @@ class Import(Test):
                 for member in (a, b):
                     stop(member, how=signal.SIGTERM)
                     start(cluster, "kv", member)
-                    until(lambda: (member.data / "kv").exists())
+                    until(lambda: is_imported(member))
                     writers.more()
                 self.assertRaises(OSError, serves, c)
                 stop(c)
@@ -195,7 +199,7 @@ class Import(Test):
                     cluster.start(program)
                     cluster.kv("put", "key", program)
                     stop(member)
-                for cleanup in ("true", f"rm -rf {member.data}/member.etcd {cluster.top}/log/0*.wal"):
+                for cleanup in ("true", f"rm -rf {member.data}/member.etcd {cluster.top}/log/wal.etcd"):
                     run("sh", "-c", cleanup)
                     start(cluster, version, member)
                     self.assertNotEqual(member.process.wait(TIMEOUT), 0)
@@ -212,43 +216,23 @@ class Import(Test):
             cluster.kv("put", "key/old", "x")
             stop(member)
             start(cluster, "kv", member)
-            until(lambda: (member.data / "kv.imported").exists())
+            until(lambda: is_imported(member))
             stop(member)
             start(cluster, version, member)
             self.assertEqual(until(lambda: cluster.kv("get", "key/old", at=member)), "key/old\nx\n")
 
         self.each(SOURCES, check)
 
-    def test_etcd_starts_on_its_old_files_and_then_kv_does_not(self):
+    def test_return_to_the_day_of_the_migration_and_a_second_import(self):
         def check(version):
             cluster = self.cluster()
             member = cluster.members[0]
-            cluster.flags = [f"--wal-dir={cluster.top / 'log'}"]
-            for program in (version, "kv", version):
+            for program, expected in ((version, ""), ("kv", "key\n0\n"), (version, "key\n0\n"), ("kv", "key\n0\n")):
                 let_etcd_in(member)
                 cluster.start(program)
-                cluster.kv("put", "key", program)
+                self.assertEqual(cluster.kv("get", "key"), expected)
+                cluster.kv("put", "key", "1" if program == "kv" else "0")
                 stop(member)
-            start(cluster, "kv", member)
-            self.assertEqual(member.process.wait(), 1)
-            self.assertIn("Choose one history", member.log.read_text())
-
-        self.each(SOURCES, check)
-
-    def test_etcd_does_not_delete_the_log_of_kv(self):
-        def check(version):
-            cluster = self.cluster()
-            member, log = cluster.members[0], cluster.top / "log"
-            cluster.flags = [f"--wal-dir={log}"]
-            for program in (version, "kv"):
-                cluster.start(program)
-                cluster.kv("put", "key", program)
-                stop(member)
-            run("sh", "-c", f"rm -r {member.data}/member* {log}/0*.wal")
-            start(cluster, version, member)
-            self.assertNotEqual(member.process.wait(60), 0)
-            cluster.start("kv")
-            self.assertEqual(cluster.kv("get", "key"), "key\nkv\n")
 
         self.each(SOURCES, check)
 
@@ -369,7 +353,7 @@ class Import(Test):
 
         began = time.monotonic()
         start(cluster, "kv", member)
-        while not own.exists():
+        while not is_imported(member):
             self.assertIsNone(member.process.poll())
             time.sleep(0.01)
         took = time.monotonic() - began
@@ -378,7 +362,7 @@ class Import(Test):
         print(f"{sum(map(int, ticks)) / os.sysconf('SC_CLK_TCK'):.1f} s of CPU time")
         status = dict(line.split(":", 1) for line in Path(f"/proc/{member.process.pid}/status").read_text().splitlines())
         print(f"imported in {took:.1f} s, served after {time.monotonic() - began:.1f} s, peak memory {status['VmHWM'].strip()}")
-        print(run("du", "-sh", member.data / "member.etcd/snap", own))
+        print(run("du", "-sh", member.data / "member.etcd/snap", member.data / "member"))
         self.assertEqual([hashkv(member, revision) for revision in revisions], expected)
         self.assertLess(int(status["VmHWM"].split()[0]) << 10, (600 << 20) + 300 * KEYS)
 
@@ -388,13 +372,12 @@ class Import(Test):
             stop(member)
             let_etcd_in(member)
             shutil.rmtree(own, ignore_errors=True)
-            (member.data / "kv.imported").unlink(missing_ok=True)
             start(cluster, "kv", member)
             time.sleep(delays.uniform(0, took))
             self.assertIsNone(member.process.poll())
         stop(member)
         start(cluster, "kv", member)
-        while not own.exists():
+        while not is_imported(member):
             self.assertIsNone(member.process.poll())
             time.sleep(0.1)
         until(lambda: serves(member), TIMEOUT + 2 * took)
