@@ -423,7 +423,7 @@ fn next_steps(config: &Config, added: &[Member]) -> String {
                3. To add members:  docs/guides/members.md\n";
     }
 
-    text += "2. On each other member, move the data directory aside. With their old data, they can form a second cluster.\n\
+    text += "2. On each other member, move the data directory aside. With their old data, they exit when they reach this one.\n\
         3. Start them with their usual commands. They receive all data from this member.\n";
     if added.is_empty() {
         return text;
@@ -439,7 +439,7 @@ fn next_steps(config: &Config, added: &[Member]) -> String {
         urls.map(|url| format!("{}={url}", member.name))
     });
     text += &format!(
-        "   A member that lists fewer members, or starts too early, can found an empty cluster. These settings prevent that, \
+        "   A member that lists fewer members, or starts too early, can serve an empty cluster until it finds this one. These settings prevent that, \
          and can stay. If it has a configuration file or ETCD_ variables, set them there:\n   --initial-cluster={} --initial-cluster-state=existing\n",
         quote_for_shell(&Vec::from_iter(entries).join(","))
     );
