@@ -4,7 +4,7 @@
 //! - Only a member without log entries founds a cluster, and never with `--join` alone.
 //! - Files that must not be used are never opened. They stay until the leader has admitted a replacement.
 //!
-//! Nothing here reads a file, a socket or a clock. docs/internals/start.md has the same rules as a table.
+//! Nothing here reads a file, a socket or a clock. `decide.txt` has the same rules as a table.
 
 use kv_base::{LocalCause, Reason, reason};
 

@@ -1,4 +1,4 @@
-//! The table in docs/internals/start.md is the specification of `decide`. These tests run its rows.
+//! `decide.txt` is the specification of `decide`. These tests run its rows.
 
 use super::*;
 
@@ -92,7 +92,7 @@ fn name(action: Action) -> &'static str {
         Action::Ask(Question::Join(_)) => "ask to join",
         Action::Ask(Question::Replace(_)) => "ask to replace",
         Action::Wait(_) => "wait",
-        Action::Found => "**found**",
+        Action::Found => "found",
         Action::Resume => "start",
         Action::StartAs(_) => "start and receive all data",
         Action::Stop(_) => "stop",
@@ -130,18 +130,10 @@ fn each(cells: [&str; 3], check: impl Fn(Files, Mode, &Reply, &str)) {
     }
 }
 
-/// Returns the rows of the table with this first column.
-fn rows(column: &str) -> Vec<String> {
-    let page = std::fs::read_to_string("../../docs/internals/start.md").expect("the page");
-    let heading = format!("| {column} |");
-    let table = page.lines().skip_while(|line| !line.starts_with(&heading));
-    let rows = table.skip(2).take_while(|line| !line.is_empty());
-    rows.map(String::from).collect()
-}
-
 #[test]
-fn member_starts_as_the_books_table_says() {
-    let rows = rows("disk");
+fn member_starts_as_the_table_says() {
+    let table = include_str!("decide.txt").lines();
+    let rows = Vec::from_iter(table.filter(|line| line.starts_with("| ")).skip(1));
     assert!(rows.len() > 20, "the table is missing");
     for row in rows {
         let cells = Vec::from_iter(row.split('|').map(str::trim));
