@@ -71,7 +71,7 @@ test: ## Run all unit tests, and the quick tests with real processes
 test-all: test ## Add the Rust tests that are slow, or need FUSE, user namespaces or other programs
 	@tests/run rust full
 
-test-compat: ## Compare with etcd: SUITE=transcripts|go-client|clients|upstream|applications|kubernetes|migration [PROXY=1]
+test-compat: ## Compare with etcd: SUITE=transcripts|go-client|clients|upstream|applications|kubernetes|migration|lifecycle [PROXY=1]
 	@tests/run compat $(SUITE)
 
 test-long: ## Run a long test: SUITE=sim|chaos|network|join|crash|bit-flips|growth|quota|soak|fuzz|parsers|memory|overload|archive|injected-bugs|upgrade|threads|portable|arm

@@ -97,7 +97,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: [upstream, applications, kubernetes, migration]
+        suite: [upstream, applications, kubernetes, migration, lifecycle SCALE=300]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-go@v6
@@ -108,7 +108,7 @@ jobs:
         with: {micromamba-version: 2.9.0-0}
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - run: make test-compat SUITE="${{ matrix.suite }}"
+      - run: make test-compat SUITE=${{ matrix.suite }}
 
   other-systems:
     if: github.event_name == 'schedule'

@@ -1,9 +1,11 @@
 #!/bin/sh
-# Builds the real etcd programs from the Go module proxy: build.sh DIR. Keeps the programs that DIR already has.
+# Builds the real etcd programs from the Go module proxy: build.sh DIR [VERSION]. Keeps the programs that DIR already has.
+# With a version such as 3.7, it builds only that server and its two tools.
 set -eu
 
 # build VERSION MODULES NAME=PACKAGE…
 build() {
+    [ "${only:-$1}" = "$1" ] || return 0
     dir=$top/$1 modules=$2
     shift 2
     for program; do
@@ -22,7 +24,7 @@ build() {
 }
 
 mkdir -p "$1"
-top=$(cd "$1" && pwd)
+top=$(cd "$1" && pwd) only=${2:-}
 etcd=go.etcd.io/etcd
 
 # The tags of 3.4 are not valid module versions. This is the commit of 3.4.13 that Kubernetes 1.20 depends on.
@@ -33,4 +35,4 @@ for version in 3.5.36 3.6.17 3.7.5; do
 done
 
 # The load generator is in etcd's root module, so it is built last: that module must not change the dependencies of the server.
-build 3.7 "$etcd/v3@v3.7.3" "benchmark=$etcd/v3/tools/benchmark"
+[ -n "$only" ] || build 3.7 "$etcd/v3@v3.7.3" "benchmark=$etcd/v3/tools/benchmark"

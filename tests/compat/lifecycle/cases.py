@@ -1,0 +1,107 @@
+"""The fixed plans, and the cases in which kv is expected to end worse than etcd."""
+
+from dataclasses import dataclass
+
+from plans import Plan
+
+
+@dataclass
+class Difference:
+    # A regular expression for kv's logs and its failed step, which shows that this is the cause.
+    evidence: str
+    # The beginning of its entry in docs/differences.md.
+    entry: str
+
+
+# Only a plan with a mistake or a second failure may end worse, and only with one of these causes.
+DIFFERENCES = {
+    "first-start": Difference("cannot join the cluster yet|this member has no data; waiting", "A member without data cannot supply the quorum"),
+    "same-token": Difference("the cluster of this member runs already", "A founder does not start a new cluster"),
+    "founded-again": Difference("the cluster of this member runs without it", "A lone member that has lost its data exits"),
+    "restored-alone": Difference("this member is a cluster of its own", "A member that was restored or forced alone exits"),
+    "force-refused": Difference("would become a second cluster", "A member with `--force-new-cluster` does not start"),
+    "copy": Difference("is a copy of the data of member", "A copy of a data directory does not start"),
+    "db-is-a-directory": Difference("failed step: has-db", "`member/snap/db` is a directory"),
+}
+
+
+def add(machine):
+    return f"announce:{machine} start:{machine}"
+
+
+def learn(machine):
+    return f"announce-learner:{machine} start:{machine} promote:{machine}"
+
+
+def fail_over(survivor, fenced):
+    """Pacemaker's agent writes its file again for each start, and does not restart the survivor."""
+    return f"kill:{fenced} flags:{survivor} force:{survivor} unforce:{survivor} drop:{fenced} {learn(fenced)} check"
+
+
+THREE = "found:123 check"
+KUBEADM = f"found:1 {add(2)} {add(3)} check"
+LEARNERS = f"found:1 {learn(2)} {learn(3)} check"
+PACEMAKER = "file:12 found:12 check"
+
+# What the programs that manage etcd do with it. docs/reference/works-with.md lists them.
+MANAGERS = {
+    "bitnami-disaster-recovery": f"{THREE} save stop:123 restore:12/123 start:12 check restore:3/123 start:3 check",
+    "bitnami-late-pod": f"found:12/123 check remove:3 {add(3)} check",
+    "bitnami-lost-volume": f"{THREE} wipe:3 remove:3 {add(3)} check",
+    "bitnami-restart": f"{THREE} stop:3 trial:3 start:3 stop:1 trial:1 start:1 check",
+    "bitnami-shrink-grow": f"{THREE} {add(4)} check remove:4 stop:4 trial:4 {add(4)} check",
+    "bitnami-stale-volume": f"{THREE} stop:123 wipe:12 token found:12/123 check flags:3/123 trial:3 remove:3 {add(3)} check",
+    "debian-install-configure": "found:1 check restart:1 check wipe:1 found:123 check",
+    "k0s-join-leave": f"{LEARNERS} restart:1 remove:1 check",
+    "k0s-restore": f"{LEARNERS} save wipe:123 etcd:1 restore:1 migrate:1 start:1 {learn(2)} {learn(3)} check",
+    "kubespray-grow": f"found:1 check existing:2/123 start:2 {add(2)} existing:3/123 start:3 {add(3)} check",
+    "kubespray-recover-member": f"{THREE} wipe:3 remove:3 existing:123 start:3 {add(3)} check",
+    "kubespray-recover-quorum": f"{THREE} save wipe:23 restore:1 existing:1 start:1 {add(2)} {add(3)} check",
+    "kubespray-replace-first-node": f"{THREE} remove:1 stop:1 {add(4)} existing:234 restart:2 restart:3 check",
+    "openshift-power-cut": f"{LEARNERS} kill:123 existing:1 existing:2 existing:3 start:123 check",
+    "openshift-quorum-restore": f"{LEARNERS} kill:23 force:1 unforce:1 start:23 check drop:23 {learn(2)} {learn(3)} restart:1 check",
+    "openshift-restore": f"{LEARNERS} save stop:123 token restore:1 start:1 check drop:23 {learn(2)} {learn(3)} check",
+    "openshift-restore-single-node": "found:1 check save check restore:1/bare existing:1 start:1 check",
+    "pacemaker-after-etcd": f"etcd:12 {PACEMAKER} stop:12 migrate:12 start:12 check {fail_over(1, 2)}",
+    "pacemaker-failover-alternating": f"{PACEMAKER} {fail_over(1, 2)} {fail_over(2, 1)}",
+    "pacemaker-failover-twice": f"{PACEMAKER} {fail_over(1, 2)} {fail_over(1, 2)}",
+    "pacemaker-reboot": f"{PACEMAKER} remove:2 drop:2 {learn(2)} check restart:12 check",
+    "pacemaker-restore": f"{PACEMAKER} save stop:12 restore:1 {fail_over(1, 2)}",
+}
+
+# Plans in which kv once ended worse. Some have a mistake, but none has an excuse.
+FINDINGS = {
+    "old-members-return-after-a-force": "found:123 check kill:123 force:1 start:23 check",
+    "old-members-return-after-a-restore-and-a-force": f"{THREE} save kill:123 restore:123 start:23 check kill:23 force:1 start:23 check",
+    "force-after-a-restore-of-three": f"{THREE} save kill:123 restore:1/123 force:1 check",
+    "forgotten-force-flag": f"{THREE} kill:123 force:1 wipe:23 {add(2)} {add(3)} check kill:123 start:1 start:23 check",
+    "empty-founder-after-a-force": f"found:1 {add(2)} check kill:1 force:2 wipe:1 start:1 check",
+    "empty-founder-before-a-force": f"found:1 {add(2)} check kill:2 wipe:1 start:1 force:2 check",
+    "backup-beside-a-member-that-was-forced-once": (
+        f"{THREE} kill:123 force:1 unforce:1 wipe:2 {add(2)} check remove:2 kill:2 restart:1 save token restore:2 flags:2 start:2 check"
+    ),
+    "new-token-beside-an-old-member": "found:12/123 check wipe:2 token found:23/123 check",
+    "new-token-beside-a-grown-cluster": f"found:1 {add(2)} check wipe:2 token found:23/123 check",
+    "force-on-a-copy": f"{THREE} kill:123 copy:12 force:2 check",
+    "old-members-return-after-a-recovery": "join:123 init:1 start:123 check:123 kill:123 recover:1 start:1 start:23 check:1",
+    "old-majority-runs-before-the-recovered-member": "found:123 check:123 kill:123 recover:1 start:23 start:1 check:1",
+    "emptied-members-start-first": "found:123 check:123 kill:1 wipe:23 recover:1 start:23 start:1 check:123",
+    "restore-beside-a-waiting-founder": "found:123 check:123 save wipe:123 start:1 recover-from:1 check:1 start:23 check:123",
+    "restore-on-kubeadms-third": f"{KUBEADM}:123 save wipe:123 recover-from:3 start:3 start:1 start:2 check:123",
+    "kubeadms-first-starts-before-the-restore": f"{KUBEADM}:123 save wipe:123 recover-from:3 start:1 wait:2 start:3 start:2 check:123",
+    "recovery-with-an-old-list": f"found:123 check:123 remove:3 kill:3 {add(4)} check:124 kill:1 wipe:24 recover:1 start:1 start:24 check:124",
+}
+
+# One plan for each expected difference. It must end worse, with that cause.
+WORSE = {
+    "first-start": "found:12 check announce:3 kill:2 start:3 check",
+    "same-token": f"found:1 {add(2)} check wipe:2 found:23/123 check",
+    "founded-again": f"found:1 {add(2)} check kill:12 wipe:1 start:1 check start:2 check",
+    "restored-alone": f"{THREE} save kill:123 restore:1 start:1 check start:23 check",
+    "force-refused": f"{THREE} force:1 check",
+    "copy": f"{THREE} kill:123 copy:12 start:23 check",
+    "db-is-a-directory": "found:1 check has-db:1 check",
+}
+
+CASES = [Plan(name, line) for name, line in (MANAGERS | FINDINGS).items()]
+CASES += [Plan(name, line, is_correct=False) for name, line in WORSE.items()]
