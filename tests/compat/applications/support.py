@@ -19,8 +19,8 @@ def code_block(text):
     return re.search(r"```\w+\n(.*?)```", text, re.DOTALL)[1]
 
 
-# Each heading of the page is a name and a version.
-INTRODUCTION, *SECTIONS = (ROOT / "docs/reference/works-with.md").read_text().split("\n## ")
+# After the section about managers, each heading of the page is a name and a version.
+INTRODUCTION, _, *SECTIONS = (ROOT / "docs/reference/works-with.md").read_text().split("\n## ")
 VERSIONS = {section.split()[0].lower(): section.split()[1] for section in SECTIONS}
 SETTINGS = {name: code_block(section) for name, section in zip(VERSIONS, SECTIONS)}
 
