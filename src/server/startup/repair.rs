@@ -153,6 +153,11 @@ fn replace_process(waits_for_space: bool) {
     if signals::has_arrived() {
         return warn!("not restarting, because this member has received a signal to stop");
     }
+    if MEMBER.get().is_none() {
+        return warn!(
+            "not restarting, because --force-new-cluster would act again; start this member again"
+        );
+    }
 
     let mut words = std::env::args_os();
     let name = words.next().unwrap_or_default();
