@@ -172,6 +172,16 @@ impl Node {
         self.peers().foreign.note(id, self.clock().uptime());
     }
 
+    /// Returns the peer URLs of the members at whose address another cluster answers. They come from the log, because a
+    /// founder applies nothing before its first leader.
+    pub fn foreign_urls(&self) -> Vec<String> {
+        let (_, effective) = self.effective();
+        let foreign = effective
+            .nodes()
+            .filter(|(id, _)| self.peers().is_foreign(**id));
+        Vec::from_iter(foreign.flat_map(|(_, peer)| peer.peer_urls.clone()))
+    }
+
     /// Logs the members of other clusters that this member has rejected or was rejected by, with advice for the
     /// operator.
     fn log_foreign(&self) {

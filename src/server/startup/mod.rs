@@ -508,12 +508,8 @@ async fn other_clusters(member: &Member) -> Vec<(Roster, Source)> {
         return found;
     }
 
-    let cluster = node.cluster();
-    let foreign = cluster
-        .members()
-        .filter(|peer| node.peers().is_foreign(peer.id));
-    let urls = foreign.flat_map(|peer| &peer.peer_urls);
-    let urls = urls.flat_map(|url| Url::parse(url)).collect();
+    let urls = node.foreign_urls();
+    let urls = urls.iter().flat_map(|url| Url::parse(url)).collect();
     network.rosters_at(urls, Source::Members).await
 }
 
