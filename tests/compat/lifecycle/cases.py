@@ -13,9 +13,11 @@ class Difference:
     entry: str
 
 
-# Only a plan with a mistake or a second failure may end worse, and only with one of these causes.
+# Only a plan with a mistake or a second failure may end worse, and only with one of these causes. If the evidence
+# of several matches, the last one counts.
 DIFFERENCES = {
     "first-start": Difference("cannot join the cluster yet|this member has no data; waiting", "A member without data cannot supply the quorum"),
+    "missed-restore": Difference("other members belong to another cluster", "A member that has missed a restore"),
     "same-token": Difference("the cluster of this member runs already", "A founder does not start a new cluster"),
     "founded-again": Difference("the cluster of this member runs without it", "A lone member that has lost its data exits"),
     "restored-alone": Difference("this member is a cluster of its own", "A member that was restored or forced alone exits"),
@@ -87,8 +89,10 @@ FINDINGS = {
     "old-majority-runs-before-the-recovered-member": "found:123 check:123 kill:123 recover:1 start:23 start:1 check:1",
     "emptied-members-start-first": "found:123 check:123 kill:1 wipe:23 recover:1 start:23 start:1 check:123",
     "restore-beside-a-waiting-founder": "found:123 check:123 save wipe:123 start:1 recover-from:1 check:1 start:23 check:123",
+    "restore-beside-a-founder-without-a-quorum": "found:123 check:123 save wipe:123 recover-from:3 start:1 start:2 wipe:2 start:3 start:2 check:123",
     "restore-on-kubeadms-third": f"{KUBEADM}:123 save wipe:123 recover-from:3 start:3 start:1 start:2 check:123",
     "kubeadms-first-starts-before-the-restore": f"{KUBEADM}:123 save wipe:123 recover-from:3 start:1 wait:2 start:3 start:2 check:123",
+    "recovery-beside-a-forced-process": f"found:1 check:1 force:1 unforce:1 {add(2)} check:12 wipe:2 recover:1 start:2 check:12",
     "recovery-with-an-old-list": f"found:123 check:123 remove:3 kill:3 {add(4)} check:124 kill:1 wipe:24 recover:1 start:1 start:24 check:124",
 }
 
@@ -99,6 +103,7 @@ WORSE = {
     "founded-again": f"found:1 {add(2)} check kill:12 wipe:1 start:1 check start:2 check",
     "restored-alone": f"{THREE} save kill:123 restore:1 start:1 check start:23 check",
     "force-refused": f"{THREE} force:1 check",
+    "missed-restore": "found:123 save kill:123 restore:13/123 start:13 check check start:2 check",
     "copy": f"{THREE} kill:123 copy:12 start:23 check",
     "db-is-a-directory": "found:1 check has-db:1 check",
 }
