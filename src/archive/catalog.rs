@@ -1,6 +1,7 @@
 //! Finds the chains of an archive, and their periods. It reads only names and JSON files, so it needs no key.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
@@ -14,10 +15,6 @@ use super::{Error, Result, codec, format_time, segment};
 
 /// The version of the archive's format.
 const FORMAT: u64 = 1;
-
-/// Without the times of its changes, a history counts as empty if it begins with at most a tenth of the earlier
-/// revisions. A restore rarely goes back that far, and a wrong guess only keeps a chain and asks for a choice.
-const EMPTY_REVISION_RATIO: i64 = 10;
 
 pub(super) const STARTED: &str = "started";
 pub(super) const BASE: &str = "base";
@@ -64,7 +61,7 @@ impl fmt::Display for Moment {
 pub(super) struct History {
     /// The cluster ID. For kv, it is combined with the incarnation, which each restore changes.
     pub(super) cluster: u64,
-    /// How often a cluster with this ID was found to have other data than the archive.
+    /// How often a cluster with this ID had other data than the archive, or could not be compared with it.
     pub(super) forks: u32,
 }
 
@@ -113,6 +110,9 @@ pub(super) struct Test {
     pub(super) keys: Option<u64>,
     /// The chain whose base was compared.
     pub(super) compared_with: Option<String>,
+    /// If this chain ends a history: the first chain of each later one, and whether its base has all of these keys.
+    #[serde(default)]
+    pub(super) continued_in: BTreeMap<String, bool>,
     pub(super) error: Option<String>,
 }
 
@@ -197,17 +197,6 @@ impl Chain {
         let is_complete =
             matches!(point, Point::Revision(_)) || ends.any(|end| end.compare(point).is_ge());
         is_complete && self.manifest.base.compare(point).is_le() && self.end.compare(point).is_ge()
-    }
-
-    /// Returns true if the base was written from scratch after the chain `earlier` had ended. It need not be empty:
-    /// clients may be faster than the archiver.
-    fn has_nothing_of(&self, earlier: &Chain) -> bool {
-        let revision = self.manifest.base.revision;
-        match self.manifest.oldest_change_ms {
-            _ if revision == 1 => true,
-            Some(time_ms) => time_ms > earlier.end.time_ms,
-            None => revision <= earlier.newest / EMPTY_REVISION_RATIO,
-        }
     }
 
     /// Returns what is known to be wrong with this chain.
@@ -355,39 +344,76 @@ impl Catalog {
         last.expect("a history has a chain")
     }
 
-    /// Returns the newest history if it began empty, and each such history directly before it. The newest is first.
-    ///
-    /// After the loss of all disks, members can found an empty cluster with their old flags. The archiver follows it,
-    /// although only the history before it has the data. A restore or a recovery continues that data instead.
-    pub(super) fn empty_starts(&self) -> Vec<EmptyStart<'_>> {
-        let histories = self.histories();
-        let starts = histories.windows(2).rev().map_while(|pair| {
-            let first = self.chains_of(pair[1]).next()?;
-            let before = self.end_of(pair[0]);
-            first
-                .has_nothing_of(before)
-                .then_some(EmptyStart { first, before })
-        });
-        // Revision 1 is that of a cluster without any write.
-        starts.filter(|start| start.before.newest > 1).collect()
+    /// If `chain` ends its history, returns the first chain that each other history has begun after it.
+    pub(super) fn sequels(&self, chain: &Chain) -> Vec<&Chain> {
+        let own = chain.manifest.history;
+        let began_later =
+            |other: &&Chain| other.manifest.base.time_ms > chain.manifest.base.time_ms;
+        let mut others = self.histories();
+        others.retain(|other| *other != own && self.end_of(own).id == chain.id);
+
+        let first_after = |other| self.chains_of(other).find(began_later);
+        others.into_iter().filter_map(first_after).collect()
     }
-}
 
-/// A history that began without the data of the one before it.
-pub(super) struct EmptyStart<'a> {
-    /// Its first chain.
-    pub(super) first: &'a Chain,
-    /// The last chain of the history before it.
-    pub(super) before: &'a Chain,
-}
+    /// Returns true if `later` is known to continue the data of `history`, directly or through other histories.
+    ///
+    /// Revisions and times cannot show that: an empty cluster soon passes the revision of an old one, and a restore can
+    /// be a year old. So the only evidence is a test restore that has found each last key of `history` in a later base.
+    pub(super) fn continues(&self, later: History, history: History) -> bool {
+        let last = self.end_of(history);
+        let test = last.test.as_ref();
+        let Some(test) = test.filter(|test| last.has_passed() && test.revision == last.newest)
+        else {
+            return false;
+        };
 
-impl fmt::Display for EmptyStart<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "the history {} began empty, without the data that {} had at {}",
-            self.first.manifest.history, self.before.manifest.history, self.before.end
-        )
+        let has_all_keys = |next: &&Chain| test.continued_in.get(&next.id) == Some(&true);
+        let sequels = self.chains.iter().filter(has_all_keys);
+        sequels.filter(|next| next.has_passed()).any(|next| {
+            let next = next.manifest.history;
+            self.ends_before(history, next) && (next == later || self.continues(later, next))
+        })
+    }
+
+    /// Returns true if any history is known to continue the data of `history`.
+    pub(super) fn is_continued(&self, history: History) -> bool {
+        let mut others = self.histories().into_iter();
+        others.any(|later| self.continues(later, history))
+    }
+
+    pub(super) fn ends_before(&self, history: History, other: History) -> bool {
+        self.end_of(history).end.time_ms < self.end_of(other).end.time_ms
+    }
+
+    /// Returns true if the first base of `history` has no change from the time of `earlier`. It need not be empty:
+    /// clients may be faster than the archiver. etcd records no times, so there it must have no change at all.
+    pub(super) fn began_without(&self, history: History, earlier: History) -> bool {
+        let first = &self
+            .chains_of(history)
+            .next()
+            .expect("a history has a chain")
+            .manifest;
+        let times = self.chains_of(earlier).flat_map(|chain| {
+            let ends = chain.segments.iter().map(|name| name.end.time_ms);
+            ends.chain([chain.manifest.base.time_ms])
+        });
+
+        let last_seen = times.filter(|time_ms| *time_ms < first.base.time_ms).max();
+        last_seen.is_some() && (first.base.revision == 1 || first.oldest_change_ms > last_seen)
+    }
+
+    /// Describes the problem if the archiver has returned to a history from which the cluster was recovered or restored.
+    ///
+    /// It may return from a history that began empty: the disks of the members may only have been mounted late.
+    pub(super) fn return_to_a_replaced_cluster(&self) -> Option<String> {
+        let followed = self.newest()?.manifest.history;
+        let newest_first = self.histories().into_iter().rev();
+        let mut later = newest_first.take_while(|history| *history != followed);
+        let recovered = later.find(|history| !self.began_without(*history, followed))?;
+        Some(format!(
+            "the archiver follows the history {followed} again, although a recovery or a restore has replaced it with {recovered}"
+        ))
     }
 }
 

@@ -20,6 +20,7 @@ use kv_offline::scratch::Scratch;
 use kv_runtime::blocking::blocking;
 use kv_state::machine::replay::Replay;
 use kv_state::mvcc::record::Record;
+use kv_state::v2;
 use kv_storage::tables::Tables;
 use parking_lot::Mutex;
 
@@ -180,6 +181,40 @@ impl<'a> Replayer<'a> {
         compared.await
     }
 
+    /// Returns true if `other` has each of these keys with the same value and revisions, also as an old version.
+    pub(super) async fn is_contained_in(&self, other: &Replayer<'_>) -> Result<bool> {
+        let theirs = other.state.clone();
+        let _bar = progress::time(Voice::Own, "comparing the keys".into());
+        let compared = self.with(move |ours| {
+            ours.compact()?;
+            // Users and v2 keys are not compared. If there is nothing else, an empty cluster would pass.
+            let machine = ours.replay.machine();
+            if machine.store.live_keys() == 0 {
+                return Ok(
+                    !machine.auth.is_enabled() && machine.v2.names(v2::KEYS).next().is_none()
+                );
+            }
+
+            let theirs = theirs.lock();
+            let mut versions = theirs.keys();
+            for kv in ours.keys() {
+                let kv = kv?;
+                let is_other = |version: &tables::Result<KeyValue>| {
+                    version.as_ref().is_ok_and(|version| *version != kv)
+                };
+                if versions
+                    .find(|version| !is_other(version))
+                    .transpose()?
+                    .is_none()
+                {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        });
+        compared.await
+    }
+
     async fn with<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut State) -> T + Send + 'static,
@@ -318,7 +353,7 @@ impl State {
         Ok(self.replay.compact(&mut |batch| self.tables.load(batch))?)
     }
 
-    /// Returns the current keys after a compaction, in the order of their revisions.
+    /// Returns the versions of all keys, in the order of their revisions. After a compaction, these are the current ones.
     fn keys(&self) -> impl Iterator<Item = tables::Result<KeyValue>> {
         let pairs = tables::pages(&self.tables, Table::Revisions).flat_map(|page| match page {
             Ok(pairs) => pairs.into_iter().map(Ok).collect(),

@@ -11,7 +11,7 @@ use kv_state::machine::founding::unused_revision;
 use kv_text::quote_for_shell;
 use serde_json::json;
 
-use super::catalog::{Catalog, Chain, EmptyStart, History, Moment, start_of};
+use super::catalog::{Catalog, Chain, History, Moment, start_of};
 use super::replay::Replayer;
 use super::{Archive, Error, Location, Result, format_time, now_ms, status};
 
@@ -32,7 +32,7 @@ pub(super) struct Restore {
     #[arg(long, value_name = "WHEN")]
     to: Option<String>,
 
-    /// Use this chain; needed if several histories have that moment, or if the newest began empty
+    /// Use this chain; needed if several histories have that moment, or if an earlier one may have more data
     #[arg(long, value_name = "ID")]
     chain: Option<String>,
 
@@ -149,7 +149,8 @@ pub(super) async fn restore(
     let catalog = Catalog::read(&archive.bucket).await?;
     if let Some(reason) = need_for_a_choice(&catalog, request) {
         let mut text = format!("{reason}; choose a chain with --chain");
-        for (chain, summary) in summaries(archive, &catalog, None, file).await {
+        for chain in last_chains(&catalog) {
+            let summary = summary(&catalog, chain, count_keys(archive, chain, file).await.ok());
             let command = request.command;
             text += &format!(
                 "\n{summary}\n  To restore its end:  {command} --chain={}",
@@ -166,8 +167,12 @@ pub(super) async fn restore(
     }
 
     let (chain, point) = choose(&catalog, request)?;
-    let others = summaries(archive, &catalog, Some(chain.manifest.history), file).await;
-    let line = |(other, summary): &(&Chain, String)| format!("\n{summary}:  --chain={}", other.id);
+    let mut others = last_chains(&catalog);
+    others.retain(|other| other.manifest.history != chain.manifest.history);
+    let line = |other: &&Chain| {
+        let summary = summary(&catalog, other, counted_keys(other));
+        format!("\n{summary}:  --chain={}", other.id)
+    };
     let other_histories = others.iter().map(line).collect();
 
     let explain = |error, intact| match error {
@@ -186,9 +191,22 @@ pub(super) async fn restore(
 
     let is_for_etcd = request.is_for_etcd.unwrap_or(replayer.is_of_etcd);
     let (temporary, moment, keys) = replayer.save(is_for_etcd).await?;
+    let highest = catalog.chains.iter().map(|chain| chain.newest).max();
+
+    // Revision 1 is that of a cluster without any write.
+    let is_exact = request.chain.is_some() || matches!(request.to, Some(Point::Revision(_)));
+    if keys == 0 && highest > Some(1) && !is_exact {
+        return Err(Error::Failed(format!(
+            "the cluster had no keys in {moment}; choose another moment with --to\n{}\
+             To write the empty snapshot:  {} --chain={} --to={}",
+            status::periods(&catalog),
+            request.command,
+            chain.id,
+            moment.revision
+        )));
+    }
     Scratch::publish(&temporary, file)?;
 
-    let highest = catalog.chains.iter().map(|chain| chain.newest).max();
     let bump = unused_revision(highest.unwrap_or(0), now_ms()) - moment.revision;
     let has_auth = replayer.is_auth_enabled().await;
     Ok(Restored {
@@ -207,82 +225,91 @@ fn need_for_a_choice(catalog: &Catalog, request: &Request<'_>) -> Option<String>
         return None;
     }
 
-    let histories = histories_at(catalog, request.to);
-    let starts = catalog.empty_starts();
-    let is_asked = |start: &&EmptyStart<'_>| histories.contains(&start.first.manifest.history);
-    match starts.iter().find(is_asked) {
-        Some(start) => Some(start.to_string()),
-        None => (histories.len() > 1).then(|| {
-            "several histories have that point, because the cluster was restored or replaced".into()
-        }),
+    if let Some(reason) = catalog.return_to_a_replaced_cluster() {
+        return Some(reason);
     }
-}
 
-/// Returns the histories that have the point `to`.
-fn histories_at(catalog: &Catalog, to: Option<Point>) -> Vec<History> {
-    let mut histories = catalog.histories();
-    histories.retain(|history| {
-        let mut chains = catalog.chains_of(*history);
-        chains.any(|chain| has_point(catalog, chain, to))
-    });
-    histories
-}
+    let chosen = chain_at(catalog, request.to)?.manifest.history;
+    let mut others = catalog.histories();
+    others.retain(|other| *other != chosen);
 
-/// Without a point, returns true if `chain` had not ended when the last chain began.
-fn has_point(catalog: &Catalog, chain: &Chain, to: Option<Point>) -> bool {
-    match (to, catalog.chains.last()) {
-        (Some(point), _) => chain.covers(point),
-        (None, last) => last.is_some_and(|last| chain.end.time_ms >= last.manifest.base.time_ms),
-    }
-}
-
-/// Returns the last chain of each history except `restored`, and a line with its times and its number of keys. The
-/// newest is first, but those that began empty are last.
-async fn summaries<'a>(
-    archive: &Archive,
-    catalog: &'a Catalog,
-    restored: Option<History>,
-    file: &Path,
-) -> Vec<(&'a Chain, String)> {
-    let starts = catalog.empty_starts();
-    let began_empty = |history| {
-        starts
-            .iter()
-            .any(|start| start.first.manifest.history == history)
+    let has_point = |other: &History| {
+        let mut chains = catalog.chains_of(*other);
+        chains.any(|chain| request.to.is_some_and(|point| chain.covers(point)))
     };
-    let mut histories = catalog.histories();
-    histories.retain(|history| Some(*history) != restored);
-    histories.reverse();
-    histories.sort_by_key(|history| began_empty(*history));
-
-    let mut summaries = Vec::new();
-    for history in histories {
-        let last = catalog.end_of(history);
-        let first = catalog.chains_of(history).next().unwrap_or(last);
-        let keys = match count_keys(archive, last, file).await {
-            Ok(keys) => kv_text::counted(keys as usize, "key"),
-            Err(error) => format!("an unknown number of keys ({error})"),
-        };
-        let since = format_time(first.manifest.base.time_ms);
-        let began = if began_empty(history) {
-            "began empty at"
-        } else {
-            "is archived from"
-        };
-        let summary = format!(
-            "History {history} {began} {since}, and ends with {keys} in {}",
-            last.end
+    if others.iter().any(has_point) {
+        return Some(
+            "several histories have that point, because the cluster was restored or replaced"
+                .into(),
         );
-        summaries.push((last, summary));
     }
-    summaries
+
+    others.retain(|other| !catalog.ends_before(chosen, *other));
+    let doubted = others
+        .iter()
+        .rfind(|other| !catalog.continues(chosen, **other))?;
+    let how = if catalog.began_without(chosen, *doubted) {
+        "began empty, without"
+    } else {
+        "is not known to have all of"
+    };
+    Some(format!(
+        "the history {chosen} {how} the data that {doubted} had in {}",
+        catalog.end_of(*doubted).end
+    ))
+}
+
+/// Returns the last chain that has the point `to`. Without a point, it is the last chain of the newest history.
+fn chain_at(catalog: &Catalog, to: Option<Point>) -> Option<&Chain> {
+    match to {
+        Some(point) => catalog.chains.iter().rfind(|chain| chain.covers(point)),
+        None => catalog.chains_of(catalog.newest()?.manifest.history).last(),
+    }
+}
+
+/// Returns the last chain of each history. The newest is first, but those that began empty are last.
+fn last_chains(catalog: &Catalog) -> Vec<&Chain> {
+    let mut histories = catalog.histories();
+    histories.reverse();
+    histories.sort_by_key(|history| began_empty(catalog, *history));
+    Vec::from_iter(histories.into_iter().map(|history| catalog.end_of(history)))
+}
+
+/// Returns true if `history` began without the data of each history before it.
+fn began_empty(catalog: &Catalog, history: History) -> bool {
+    let histories = catalog.histories();
+    let mut earlier = histories.iter().take_while(|other| **other != history);
+    histories[0] != history && earlier.all(|other| catalog.began_without(history, *other))
+}
+
+/// Describes the history that `last` ends, with `keys` keys.
+fn summary(catalog: &Catalog, last: &Chain, keys: Option<u64>) -> String {
+    let history = last.manifest.history;
+    let first = catalog.chains_of(history).next().unwrap_or(last);
+    let began = if began_empty(catalog, history) {
+        "began empty at"
+    } else {
+        "is archived from"
+    };
+
+    let since = format_time(first.manifest.base.time_ms);
+    let keys = keys.map(|keys| format!(" with {}", kv_text::counted(keys as usize, "key")));
+    format!(
+        "History {history} {began} {since}, and ends{} in {}",
+        keys.unwrap_or_default(),
+        last.end
+    )
+}
+
+/// Returns the number of keys at the end of `chain`, if a test has counted them.
+fn counted_keys(chain: &Chain) -> Option<u64> {
+    let test = chain.test.as_ref()?;
+    test.keys.filter(|_| test.revision == chain.end.revision)
 }
 
 /// Returns the number of keys at the end of `chain`. Replays it beside `file`, unless a test has counted them.
 async fn count_keys(archive: &Archive, chain: &Chain, file: &Path) -> Result<u64> {
-    let test = chain.test.as_ref();
-    let test = test.filter(|test| test.revision == chain.end.revision);
-    if let Some(keys) = test.and_then(|test| test.keys) {
+    if let Some(keys) = counted_keys(chain) {
         return Ok(keys);
     }
 
@@ -346,8 +373,7 @@ fn only_history(
     catalog: &Catalog,
     to: Option<Point>,
 ) -> std::result::Result<Option<History>, &str> {
-    let mut chains = catalog.chains.iter();
-    let last = chains.rfind(|chain| has_point(catalog, chain, to));
+    let last = chain_at(catalog, to);
     let history = last.map(|chain| chain.manifest.history);
 
     // Of a broken chain, only the time in its ID is known. A later chain has replaced it.

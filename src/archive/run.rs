@@ -357,7 +357,7 @@ impl Archiver {
         Ok((plan, feed))
     }
 
-    /// Returns the history of the cluster. It is a new one if the cluster contradicts the archive. Also returns what
+    /// Returns the history of the cluster. It is a new one if the cluster may contradict the archive. Also returns what
     /// continues its last chain, if that is possible.
     async fn find_history(
         &self,
@@ -381,9 +381,15 @@ impl Archiver {
 
         let history = last.manifest.history;
         let forks = last.manifest.history.forks + 1;
+        let current = self.current.borrow().clone();
+        let is_followed = current.is_some_and(|(_, stop)| !stop.is_cancelled());
         Ok(match Feed::resume(side.clone(), &mark).await? {
             Resumed::Feed(feed) if last.problem().is_none() => (history, writer.zip(Some(*feed))),
             Resumed::OtherHistory => (History { cluster, forks }, None),
+            // An etcd that was founded again has the same ID. After a gap, nothing shows that it has the same data.
+            Resumed::Compacted if !is_followed && !side.is_kv().await? => {
+                (History { cluster, forks }, None)
+            }
             _ => (history, None),
         })
     }

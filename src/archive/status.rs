@@ -9,12 +9,13 @@ use kv_text::{format_duration, quote_for_shell};
 use serde_json::{Value, json};
 
 use super::bucket::Bucket;
-use super::catalog::{Catalog, Chain, EMPTY, EmptyStart, Moment};
+use super::catalog::{Catalog, Chain, EMPTY, History, Moment};
 use super::{age, format_time, parse_duration};
 
 /// Show what can be restored, and the last test restore
 ///
-/// Needs neither the cluster nor the key. The exit code is 1 if the archive is stale or damaged, or a test has failed.
+/// Needs neither the cluster nor the key. The exit code is 1 if the archive is stale or damaged, if a test has failed,
+/// or if the archiver follows a cluster that a recovery has replaced.
 #[derive(Debug, Args)]
 #[command(override_usage = "status <url> [options]")]
 pub(super) struct Status {
@@ -119,21 +120,35 @@ pub(super) fn problems(catalog: &Catalog, max_age: Duration) -> Vec<String> {
     let damaged = catalog.damage().map(|reason| {
         format!("{reason}; restart the archiver for a new chain, and move the damaged one out of the archive")
     });
-    stale.into_iter().chain(damaged).collect()
+    let misled = catalog.return_to_a_replaced_cluster().map(|reason| {
+        format!(
+            "{reason}; stop the members that have their old data, and move that aside. \
+             If you have returned to the old data on purpose, move the chains of the newer history out of the archive"
+        )
+    });
+    stale.into_iter().chain(damaged).chain(misled).collect()
 }
 
-/// Describes each history that began empty, and how to go on.
-fn warnings(catalog: &Catalog, url: &str) -> Vec<String> {
-    let warning = |start: &EmptyStart<'_>| {
+/// Describes each history that retention keeps, and how to go on.
+pub(super) fn warnings(catalog: &Catalog, url: &str) -> Vec<String> {
+    let followed = catalog.newest().map(|chain| chain.manifest.history);
+    let mut kept = catalog.histories();
+    kept.retain(|history| Some(*history) != followed && !catalog.is_continued(*history));
+
+    let warning = |history: History| {
+        let last = catalog.end_of(history);
+        let folders = Vec::from_iter(catalog.chains_of(history).map(|chain| &chain.id[..]));
         format!(
-            "{start}.\n\
+            "no later history is known to have the data of {history} in {}, so its last chain does not expire.\n\
              To get that data back:  kv archive restore {} before.db --chain={}\n\
-             If it is no longer needed, move the folders of its chains out of the archive.",
+             If it is no longer needed, move these folders out of the archive: {}",
+            last.end,
             quote_for_shell(url),
-            start.before.id
+            last.id,
+            folders.join(" ")
         )
     };
-    catalog.empty_starts().iter().map(warning).collect()
+    kept.into_iter().map(warning).collect()
 }
 
 fn to_json(chain: &Chain) -> Value {

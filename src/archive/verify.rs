@@ -1,5 +1,6 @@
 //! Test restores, `kv archive verify`, and the retention that depends on their results.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
@@ -84,12 +85,12 @@ fn comparable<'a>(archive: &Archive, catalog: &'a Catalog, chain: &'a Chain) -> 
 }
 
 /// Replays all of `chain`, and compares it with the base of `next` on the way. Returns `next` if it was compared,
-/// and the number of keys at the end.
+/// and the state at the end.
 async fn test<'a>(
-    archive: &Archive,
-    chain: &Chain,
+    archive: &'a Archive,
+    chain: &'a Chain,
     mut next: Option<&'a Chain>,
-) -> Result<(Option<&'a Chain>, u64)> {
+) -> Result<(Option<&'a Chain>, Replayer<'a>)> {
     if let Some(damage) = &chain.damage {
         return Err(Error::Damaged(damage.clone()));
     }
@@ -107,15 +108,45 @@ async fn test<'a>(
     }
 
     replayer.advance(Point::Revision(i64::MAX)).await?;
-    Ok((next, replayer.keys().await))
+    Ok((next, replayer))
+}
+
+/// Returns the chains of later histories that may continue the data at the end of `chain`.
+fn readable_sequels<'a>(archive: &Archive, catalog: &'a Catalog, chain: &Chain) -> Vec<&'a Chain> {
+    let mut sequels = catalog.sequels(chain);
+    sequels.retain(|next| archive.key(next).is_ok());
+    sequels
+}
+
+/// Returns for each of `sequels` whether its base has all keys of `end`.
+async fn find_keys(
+    archive: &Archive,
+    end: &Replayer<'_>,
+    sequels: Vec<&Chain>,
+) -> Result<BTreeMap<String, bool>> {
+    let mut found = BTreeMap::new();
+    for next in sequels {
+        let has_all = match Replayer::load(archive, next, Scratch::new()?).await {
+            // The test of that chain reports the damage.
+            Err(Error::Damaged(_)) => false,
+            loaded => end.is_contained_in(&loaded?).await?,
+        };
+        found.insert(next.id.clone(), has_all);
+    }
+    Ok(found)
 }
 
 /// Returns the chains that have changed since their last test, or that can now be compared.
 pub(super) fn untested<'a>(archive: &Archive, catalog: &'a Catalog) -> Vec<&'a Chain> {
     let needs_test = |chain: &&Chain| {
         let next = comparable(archive, catalog, chain).map(|next| &next.id);
+        let sequels = readable_sequels(archive, catalog, chain);
         let is_current = |test: &Test| {
-            test.segments == chain.segments.len() && test.compared_with.as_ref() == next
+            let was_tried = |next: &&Chain| test.continued_in.contains_key(&next.id);
+            let knows_sequels = test.error.is_some() || sequels.iter().all(was_tried);
+            test.segments == chain.segments.len()
+                && test.compared_with.as_ref() == next
+                && knows_sequels
         };
         archive.key(chain).is_ok() && !chain.test.as_ref().is_some_and(is_current)
     };
@@ -129,8 +160,13 @@ pub(super) async fn test_and_record(
     chain: &Chain,
 ) -> Result<Option<String>> {
     let next = comparable(archive, catalog, chain);
+    let mut continued_in = BTreeMap::new();
     let (compared, keys, error) = match test(archive, chain, next).await {
-        Ok((compared, keys)) => (compared, Some(keys), None),
+        Ok((compared, end)) => {
+            continued_in =
+                find_keys(archive, &end, readable_sequels(archive, catalog, chain)).await?;
+            (compared, Some(end.keys().await), None)
+        }
         Err(Error::Damaged(reason)) => (next, None, Some(reason)),
         Err(error) => return Err(error),
     };
@@ -141,6 +177,7 @@ pub(super) async fn test_and_record(
         revision: chain.end.revision,
         keys,
         compared_with: compared.map(|next| next.id.clone()),
+        continued_in,
         error,
     };
     let path = format!("{}/{TEST_PREFIX}{:013}.json", chain.id, result.time_ms);
@@ -157,8 +194,9 @@ pub(super) async fn test_and_record(
 }
 
 /// Returns the folders that may be deleted. A chain must have ended more than `keep` ago, and a later chain
-/// must have just passed its test.
+/// must have just passed its test. Nothing expires while the archiver follows a replaced cluster.
 pub(super) fn expired(catalog: &Catalog, keep: Duration) -> Vec<&str> {
+    let is_misled = catalog.return_to_a_replaced_cluster().is_some();
     let is_recent = |test: &Test| age(test.time_ms) < TEST_VALIDITY;
     let is_expired = |chain: &&Chain| {
         let replaces = |later: &Chain| {
@@ -169,12 +207,12 @@ pub(super) fn expired(catalog: &Catalog, keep: Duration) -> Vec<&str> {
             has_just_passed && began_later && !is_behind
         };
         let is_old = !keep.is_zero() && age(chain.end.time_ms) > keep;
-        is_old && catalog.chains.iter().any(replaces) && !is_kept_for_a_choice(catalog, chain)
+        is_old && catalog.chains.iter().any(replaces) && !may_be_the_only_copy(catalog, chain)
     };
     let chains = catalog
         .chains
         .iter()
-        .filter(is_expired)
+        .filter(|chain| !is_misled && is_expired(chain))
         .map(|chain| &chain.id[..]);
 
     // Another archiver may still upload the base of a younger remnant.
@@ -185,15 +223,12 @@ pub(super) fn expired(catalog: &Catalog, keep: Duration) -> Vec<&str> {
     chains.chain(remnants.map(|(id, _)| &id[..])).collect()
 }
 
-/// Returns true if `chain` must outlast `--keep`, because a history began empty. The last tested chain before that
-/// history has the only copy of the data, with any later ones. The history's first chain shows that it began empty.
-fn is_kept_for_a_choice(catalog: &Catalog, chain: &Chain) -> bool {
+/// Returns true if no tested chain of its history ends later, and no other history is known to continue its data.
+fn may_be_the_only_copy(catalog: &Catalog, chain: &Chain) -> bool {
     let history = chain.manifest.history;
     let mut others = catalog.chains_of(history);
     let is_superseded = others.any(|other| other.has_passed() && other.end > chain.end);
-    catalog.empty_starts().iter().any(|start| {
-        start.first.id == chain.id || (start.before.manifest.history == history && !is_superseded)
-    })
+    !is_superseded && !catalog.is_continued(history)
 }
 
 /// Deletes a chain. If that is interrupted, the rest is a remnant, and not a damaged chain.

@@ -23,7 +23,7 @@ pub async fn examine_archive(url: &str, cluster: &Cluster, config: &Config) -> F
             }
             warnings => (
                 Level::Risk,
-                "The cluster began empty, and only the archive has the earlier data.",
+                "The archive has earlier data that the cluster may lack.",
                 warnings.join("\n"),
             ),
         },

@@ -5,6 +5,7 @@ import datetime
 import os
 import random
 import re
+import shutil
 import signal
 import threading
 import time
@@ -234,7 +235,9 @@ class Archive(unittest.TestCase):
             for chain in chains:
                 self.check_chain(stage, chain, old_keys.get if chain["history"] == old[0]["history"] else stage.keys)
             self.assertRaisesRegex(AssertionError, "does not have that point", stage.restore, f"--to={last + 1}")
-            self.assertEqual([stage.restore(*to)[1] for to in [[], [f"--to={last}"]]], [stage.revision(), last])
+            self.assertEqual(stage.restore(f"--to={last}")[1], last)
+            # Only the old history has the old values.
+            self.assertRaisesRegex(AssertionError, "choose a chain", stage.restore)
 
     def test_no_chain_mixes_histories(self):
         self.check_histories(OWN)
@@ -242,6 +245,50 @@ class Archive(unittest.TestCase):
     @unittest.skipUnless(REAL_ETCD, "needs the real etcd")
     def test_no_chain_mixes_histories_of_real_etcd(self):
         self.check_histories(real_etcd("3.7"))
+
+    @unittest.skipUnless(REAL_ETCD, "needs the real etcd")
+    def test_real_etcd_that_is_founded_again_during_a_gap_replaces_no_chain(self):
+        with staged() as stage:
+            stage.start_cluster(programs=real_etcd("3.7"))
+            put(stage, b"old", 5)
+            archiver = stage.start_archiver(*FAST)
+            stage.wait_for_archive()
+            stop(archiver)
+
+            stage.members[0].kill()
+            shutil.rmtree(stage.members[0].data)
+            stage.start_members()
+            put(stage, b"new", 20)
+            stage.call("kv/compaction", revision=stage.revision())
+            stage.start_archiver(*FAST, "--keep=1ms", "--chain-age=1s")
+            until(lambda: "has expired" in stage.log())
+            self.assertEqual(stage.chains()[0]["to"]["revision"], 6)
+            self.assertEqual(len({chain["history"] for chain in stage.chains()}), 2)
+
+    def test_status_fails_while_the_archiver_follows_a_replaced_cluster(self):
+        with staged() as stage:
+            stage.start_cluster()
+            member, saved, aside = stage.members[0], stage.top / "saved.db", stage.top / "aside"
+            put(stage, b"old", 5)
+            stage.start_archiver(*FAST)
+            stage.wait_for_archive()
+            stage.kv("snapshot", "save", saved, stage.endpoints)
+
+            def swap_data():
+                member.kill()
+                for source, target in [(aside, stage.top / "swapped"), (member.data, aside), (stage.top / "swapped", member.data)]:
+                    os.rename(source, target)
+                stage.start_members()
+
+            member.kill()
+            os.rename(member.data, aside)
+            stage.restore_member(member, saved, OWN[1])
+            stage.start_members()
+            until(lambda: len(stage.chains()) == 2)
+            swap_data()
+            until(lambda: "has replaced it" in "".join(stage.status()["problems"]))
+            swap_data()
+            until(lambda: not stage.status()["problems"])
 
     def test_restored_cluster_is_archived_without_a_pause(self):
         with staged() as stage:

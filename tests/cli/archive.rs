@@ -155,8 +155,8 @@ fn restore_after_an_empty_start_asks_and_offers_the_data_first() {
     $ stop() { kill $(jobs -p); wait; }
     $ kv server 2>server.log & fill old 3; archive '4 '; stop
     $ rm -r default.etcd; kv server 2>server.log & fill new 5; archive '6 '
-    $ kv doctor --archive=backups | grep ^risk.*empty
-    risk: The cluster began empty, and only the archive has the earlier data.
+    $ kv doctor --archive=backups | grep ^risk.*archive
+    risk: The archive has earlier data that the cluster may lack.
     $ stop; kv archive restore backups x.db 2>asked || grep History asked
     History … is archived from …, and ends with 3 keys in revision 4 at …
     History … began empty at …, and ends with 5 keys in revision 6 at …
@@ -167,7 +167,10 @@ fn restore_after_an_empty_start_asks_and_offers_the_data_first() {
     old/1
     old/2
     old/3
-    $ archive '[0-9]\{10\}'; until [ $(ls backups | wc -l) = 1 ]; do sleep 0.1; done
+    $ archive '[0-9]\{10\}'; until [ $(ls backups | wc -l) = 2 ]; do sleep 0.1; done
+    $ kv archive status backups | grep ^Warning
+    Warning: no later history is known to have the data of … in revision 6 at …, so its last chain does not expire.
+    $ (cd backups; mv $(kv archive status . | sed -n 's/.*out of the archive://p') ..)
     $ kv doctor --archive=backups | grep 'The archive'
     note: The archive is up to date."#;
     run_page(page, LONG_TIMEOUTS);

@@ -294,7 +294,7 @@ drills! {
             await sh -c 'test $(kv archive status backups | grep -c \": tested\") = 2'; kill %1",
         health: 0,
         doctor: "3 of 3 members answer",
-        remedy: "await shows any 'The cluster began empty' kv doctor --archive=backups
+        remedy: "await shows any 'The archive has earlier data' kv doctor --archive=backups
             await shows 1 'began empty' kv archive restore backups backup.db; paste printed 'archive restore'
             cp awaited steps; cp backup.db 10.0.0.1; move_aside 1 2 3
             once 1 $(suggestion steps recover-from | cut -d' ' -f3); start 1; write 1 restored; start 2 3",

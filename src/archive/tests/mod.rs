@@ -1,5 +1,7 @@
 //! Archives in a directory, written from a model of a cluster. `tests/archive/` has the tests with real processes.
 
+mod histories;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -84,22 +86,32 @@ impl Model {
     fn between(&self, after: i64, last: i64) -> &[Entry] {
         &self.entries[after as usize - 1..last as usize - 1]
     }
+}
 
-    fn save(&self, revision: i64, is_for_etcd: bool, path: &Path) {
-        let (tables, mut batch) = (Memory::default(), Batch::default());
-        let mut replay = Replay::new(&tables, &Status::default()).unwrap();
-        for entry in self.between(1, revision) {
-            let changes = FollowChanges {
-                records: entry.records.clone(),
-                compacted: 0,
-            };
-            replay
-                .append(&mut batch, &changes, &entry.leases, &entry.origin)
-                .unwrap();
-        }
+/// Writes the snapshot of a cluster that has had these revisions, and has compacted those up to `compacted`.
+fn save(entries: &[Entry], compacted: i64, is_for_etcd: bool, path: &Path) {
+    let tables = Memory::default();
+    let mut replay = Replay::new(&tables, &Status::default()).unwrap();
+    for entry in entries {
+        let changes = FollowChanges {
+            records: entry.records.clone(),
+            compacted: 0,
+        };
+        let mut batch = Batch::default();
+        replay
+            .append(&mut batch, &changes, &entry.leases, &entry.origin)
+            .unwrap();
         tables.commit(&batch);
-        kv_offline::saved::write_snapshot(replay.machine(), &tables, is_for_etcd, path).unwrap();
+
+        if entry.revision == compacted {
+            let mut commit = |batch| {
+                tables.commit(&batch);
+                Ok::<_, ()>(())
+            };
+            replay.compact(&mut commit).unwrap();
+        }
     }
+    kv_offline::saved::write_snapshot(replay.machine(), &tables, is_for_etcd, path).unwrap();
 }
 
 struct Fixture {
@@ -127,16 +139,8 @@ impl Fixture {
         }
     }
 
-    /// Lets the changes and the bases of later chains happen `ms` milliseconds later.
-    fn delay(&mut self, ms: i64) {
-        self.download_ms += ms;
-        for entry in &mut self.model.entries {
-            entry.origin.wall_time_ms += ms;
-        }
-    }
-
-    /// Writes a chain with its base at the revision `base`, and returns its ID.
-    async fn chain(&self, base: i64, last: i64) -> String {
+    /// Begins a chain with `snapshot`.
+    async fn base(&self, snapshot: &Path, time_ms: i64) -> Writer {
         let plan = Plan {
             id: catalog::new_id(),
             cluster_id: 7,
@@ -146,12 +150,18 @@ impl Fixture {
             },
             key: self.archive.keys.newest(),
         };
-        let (snapshot, bucket) = (self.dir.join("snapshot"), &self.archive.bucket);
+        let bucket = &self.archive.bucket;
         let started = format!("{}/{}", plan.id, catalog::STARTED);
         bucket.put(&started, bytes::Bytes::new()).await.unwrap();
-        self.model.save(base, self.is_etcd, &snapshot);
-        let packed = Base::pack(plan, &snapshot, time_ms(base) + self.download_ms).unwrap();
-        let mut writer = packed.upload(bucket).await.unwrap();
+        let packed = Base::pack(plan, snapshot, time_ms).unwrap();
+        packed.upload(bucket).await.unwrap()
+    }
+
+    /// Writes a chain with its base at the revision `base`, and returns its ID.
+    async fn chain(&self, base: i64, last: i64) -> String {
+        let snapshot = self.dir.join("snapshot");
+        save(self.model.between(1, base), 0, self.is_etcd, &snapshot);
+        let mut writer = self.base(&snapshot, time_ms(base) + self.download_ms).await;
         // The watch begins before the snapshot.
         self.append(&mut writer, (base - 2).max(1), last).await;
         writer.id
@@ -316,25 +326,30 @@ async fn point_in_a_gap_fails_and_names_the_nearest_points() {
 }
 
 #[tokio::test]
-async fn chain_is_needed_only_if_several_histories_have_the_point() {
+async fn restore_asks_for_a_chain_after_the_cluster_has_gone_back() {
     let mut fixture = Fixture::new(None);
     let first = fixture.chain(3, 10).await;
     fixture.forks = 1;
+    fixture.download_ms = 100_000;
     let second = fixture.chain(2, 5).await;
-    assert_has(&fixture.restore(to(4)).await.unwrap_err(), &["--chain"]);
-    assert_eq!(fixture.restore(to(2)).await, Ok(2));
+    fixture.test_chains().await;
+
+    assert_has(
+        &fixture.restore(to(4)).await.unwrap_err(),
+        &["several histories"],
+    );
     assert_eq!(fixture.restore(at(time_ms(8))).await, Ok(8));
     assert_has(
         &fixture.restore(Request::default()).await.unwrap_err(),
         &["--chain", &first, &second],
     );
-    let request = Request {
-        chain: Some(&first),
-        ..Request::default()
-    };
-    assert_eq!(fixture.restore(request).await, Ok(10));
-    fixture.chain(20, 22).await;
-    assert_eq!(fixture.restore(Request::default()).await, Ok(22));
+    for (chain, revision) in [(&first, 10), (&second, 5)] {
+        let request = Request {
+            chain: Some(chain),
+            ..Request::default()
+        };
+        assert_eq!(fixture.restore(request).await, Ok(revision));
+    }
 }
 
 #[tokio::test]
@@ -455,7 +470,7 @@ async fn retention_needs_a_later_tested_chain_of_any_history() {
 }
 
 #[tokio::test]
-async fn history_before_an_empty_one_is_kept_until_it_is_restored() {
+async fn choice_offers_the_data_before_an_empty_start() {
     for is_etcd in [false, true] {
         let mut fixture = Fixture {
             is_etcd,
@@ -463,15 +478,9 @@ async fn history_before_an_empty_one_is_kept_until_it_is_restored() {
         };
         let oldest = fixture.chain(1, 12).await;
         let last = fixture.chain(10, 22).await;
-
-        // The cluster is founded again twice. A client writes before the archiver has connected.
-        let mut empty = Vec::new();
-        for (base, end) in [(2, 30), (1, 5)] {
-            fixture.forks += 1;
-            fixture.delay(100_000);
-            empty.push(fixture.chain(base, end).await);
-        }
-        fixture.chain(5, 8).await;
+        fixture.forks += 1;
+        fixture.download_ms = 100_000;
+        fixture.chain(1, 30).await;
         fixture.test_chains().await;
         assert_eq!(verify::expired(&fixture.catalog().await, DAY), [&oldest]);
 
@@ -482,21 +491,6 @@ async fn history_before_an_empty_one_is_kept_until_it_is_restored() {
             let offered = error.lines().find(|line| line.contains("To restore"));
             assert_has(offered.unwrap(), &[&last]);
         }
-
-        // A restore of the first history.
-        fixture.forks += 1;
-        fixture.model = Model::new(1);
-        fixture.download_ms = 300_000;
-        fixture.chain(22, 23).await;
-        fixture.test_chains().await;
-        let catalog = fixture.catalog().await;
-        let expired = verify::expired(&catalog, DAY);
-        assert!(
-            empty
-                .iter()
-                .chain([&last])
-                .all(|id| expired.contains(&&id[..]))
-        );
     }
 }
 
