@@ -314,7 +314,7 @@ impl Losses {
 
         let text = format!(
             "Salvaged revision {revision} to {file}: {keys} keys, {leases} leases, {users} users.\n{text}\
-             Next, with the member's --name and cluster flags:\n  kv utl snapshot restore {file} --data-dir=NEW {}\n",
+             Next, with the member's --name and cluster flags:\n  kv utl snapshot restore {file} --data-dir=NEW{}\n",
             super::snapshot::bump_flags(revision)
         );
 

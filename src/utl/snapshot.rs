@@ -25,7 +25,7 @@ use super::Globals;
 /// number would be too small after a recovery.
 pub(super) fn bump_flags(revision: i64) -> String {
     let bump = unused_revision(revision, RealClock::default().wall_ms()) - revision;
-    format!("--bump-revision={bump} --mark-compacted")
+    format!(" --bump-revision={bump} --mark-compacted")
 }
 
 /// Verify snapshots, and restore members from them
@@ -278,7 +278,7 @@ impl Restore {
         if self.bump_revision == 0 {
             text += &format!(
                 "\nWarning: the revisions after the snapshot are used again, so a resumed watch can silently miss changes. \
-                     Restart the clients that watch or cache keys, or restore each member with {}.",
+                     Restart the clients that watch or cache keys, or restore each member with{}.",
                 bump_flags(revision)
             );
         }
