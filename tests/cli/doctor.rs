@@ -520,6 +520,11 @@ fn shows_both_clusters_when_lost_members_return_after_a_recovery() {
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);
     servers.iter_mut().for_each(Server::kill);
     servers[2].add_flag("--force-new-cluster".into());
+    // The old members would exit if they reached this one.
+    servers[2].add_flag(format!(
+        "--listen-peer-urls=http://127.0.0.1:{}",
+        crate::harness::free_port()
+    ));
     servers[2].restart();
     Target::of([&servers[2]]).sh("kv put newest write --command-timeout=60s");
     servers[0].spawn();

@@ -58,6 +58,11 @@ fn two_clusters_with_one_id_are_found_through_a_single_member() {
     expect(&cluster, "kv health", 0, "is healthy");
     cluster.servers.iter_mut().for_each(Server::kill);
     cluster.servers[2].add_flag("--force-new-cluster".into());
+    // The old members would exit if they reached this one.
+    cluster.servers[2].add_flag(format!(
+        "--listen-peer-urls=http://127.0.0.1:{}",
+        free_port()
+    ));
     cluster.servers[2].restart();
     cluster.servers[0].spawn();
     cluster.servers[1].restart();

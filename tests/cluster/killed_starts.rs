@@ -178,7 +178,7 @@ fn killed_import_loses_no_key_and_ends_in_the_usual_layout() {
     let mut servers = [Server::prepare(dir.path(), &[])];
     let data = servers[0].data_dir();
     let copy = format!(
-        "cp -r young/member {0}; mv {0}/member/wal {0}/log",
+        "cp -r early/member {0}; mv {0}/member/wal {0}/log",
         data.display()
     );
     servers[0].add_flag(format!("--wal-dir={}/log", data.display()));
