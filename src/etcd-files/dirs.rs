@@ -102,7 +102,7 @@ impl Dirs {
             let _lock = disk::lock_dir(&self.data)?;
             let _etcds_lock = database::lock(&self.data.join(DATABASE));
             self.check_one_history()?;
-            self.check_outdated_dirs()?;
+            self.retire_outdated_dirs()?;
 
             disk::replace_text(&RealDisk, &self.data, OUTDATED_DIR, NOTICE)?;
             replace_file(&outdated, &member)?;
@@ -122,9 +122,11 @@ impl Dirs {
                 disk::lock_dir(&own.join(MEMBER))?,
             );
             // A script has wiped the member while etcd's files were still in place. So it wipes their copy too.
-            if !member.exists() && self.outdated().is_none() && self.has_had_no_leader() {
-                let mut dirs = self.own().wal.into_iter().chain([own.clone()]);
-                dirs.try_for_each(|dir| RealDisk.rename(&dir, &unused_name(&dir)))?;
+            let log = self.own().wal;
+            let has_no_writes =
+                || log.as_ref().is_some_and(|log| !log.exists()) || self.has_had_no_leader();
+            if !member.exists() && self.outdated().is_none() && has_no_writes() {
+                retire(log.into_iter().chain([own.clone()]))?;
             } else {
                 self.place_inner_log()?;
                 replace_file(&member, &own.join(MEMBER))?;
@@ -169,7 +171,8 @@ impl Dirs {
         };
 
         let place = own.join(MEMBER).join(inner);
-        if !place.exists() {
+        if let Some(parent) = place.parent().filter(|_| !place.exists()) {
+            RealDisk.create_dir(parent)?;
             RealDisk.rename(&own.join(WAL_DIR), &place)?;
         }
         RealDisk.sync_dir(&own.join(MEMBER))
@@ -226,16 +229,12 @@ impl Dirs {
         ))
     }
 
-    /// Fails if a name for etcd's outdated files is taken.
-    fn check_outdated_dirs(&self) -> Result<()> {
-        let log = self.etcd_wal().join(OUTDATED_WAL_DIR);
-        match self.outdated().or(Some(log).filter(|log| log.is_dir())) {
-            Some(taken) => Err(Fault::WrongFiles(format!(
-                "kv needs the name {} for etcd's files; move that directory away",
-                taken.display()
-            ))),
-            None => Ok(()),
-        }
+    /// Renames the files that an earlier import has left, so that those of this one get their names.
+    pub(super) fn retire_outdated_dirs(&self) -> Result<()> {
+        retire([
+            self.data.join(OUTDATED_DIR),
+            self.etcd_wal().join(OUTDATED_WAL_DIR),
+        ])
     }
 
     fn markers(&self) -> [PathBuf; 2] {
@@ -371,6 +370,12 @@ impl Dirs {
     }
 }
 
+/// Gives other names to those of `dirs` that exist.
+fn retire(dirs: impl IntoIterator<Item = PathBuf>) -> Result<()> {
+    let mut dirs = dirs.into_iter().filter(|dir| dir.is_dir());
+    dirs.try_for_each(|dir| RealDisk.rename(&dir, &unused_name(&dir)))
+}
+
 /// Moves the directory `dir` to the place of the plain `file`, which may be missing. If the file system can, it swaps the
 /// two in one step, because etcd starts empty while there is no `member`.
 fn replace_file(file: &Path, dir: &Path) -> Result<()> {
@@ -445,7 +450,6 @@ pub fn check_target(dirs: &Dirs) -> Result<()> {
         let reason = format!("kv needs {} for its files; move it away", own.display());
         return Err(Fault::WrongFiles(reason));
     }
-    dirs.check_outdated_dirs()?;
 
     // Require the same disk: in a container, only etcd's disk may be persistent, and every restart would then import
     // again. A mount point also cannot be renamed.

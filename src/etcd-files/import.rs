@@ -103,6 +103,7 @@ fn import(dirs: &Dirs, options: &Options) -> Result<EtcdDirectory> {
         // Report the original error. The next start deletes any files that remain.
         remove_unfinished().ok();
     })?;
+    dirs.retire_outdated_dirs()?;
     RealDisk.rename(&unfinished.data, &dirs.own().data)?;
     RealDisk.sync_dir(&dirs.data)?;
     dirs.rename_log()?;

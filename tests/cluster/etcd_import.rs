@@ -403,6 +403,56 @@ fn deleting_member_wipes_an_import_that_is_not_final() {
 }
 
 #[test]
+fn refused_recovery_leaves_etcds_files_in_place() {
+    let fixture = Fixture::new("three");
+    let mut tried = spawn_member(&fixture, "stale", "stale");
+    ask_until(|| tried.log(), |log| log.contains(WAITS));
+    tried.kill();
+    let _others = start_members(&fixture, &["ahead", "behind"]);
+
+    // As with kubeadm, the flags list no other member.
+    tried.add_flag("--initial-cluster=".into());
+    tried.add_flag("--recover".into());
+    assert_refused(&mut tried, "has data");
+}
+
+#[test]
+fn wiped_member_can_be_restored_or_imported_again() {
+    let fixture = Fixture::new("3.6");
+    let mut server = fixture.server("early");
+    let data = server.data_dir().display().to_string();
+    server.restart();
+    let saved = fixture.path("saved.db").display().to_string();
+    ctl(&server, &["snapshot", "save", &saved]);
+    server.kill();
+
+    fixture.sh(&format!("rm -r {data}/member"));
+    let restored = fixture.kv(&["restore", &saved, "--data-dir", &data]);
+    assert!(restored.status.success(), "{restored:?}");
+
+    fixture.sh(&format!("rm -r {data}/member; cp -r early/member {data}"));
+    server.restart();
+    assert!(
+        server
+            .data_dir()
+            .join("member.etcd.old.1")
+            .join("snap/db")
+            .is_file()
+    );
+}
+
+#[test]
+fn log_deep_inside_etcds_directory_is_imported() {
+    let fixture = Fixture::new("3.6");
+    let mut server = fixture.server("early");
+    let member = server.data_dir().join("member");
+    fixture.sh(&format!("cd {}; mkdir a; mv wal a/b", member.display()));
+    server.add_flag(format!("--wal-dir={}/a/b", member.display()));
+    server.restart();
+    ctl(&server, &["put", "new", "x"]);
+}
+
+#[test]
 fn log_survives_the_removal_of_a_symbolic_link_in_etcds_directory() {
     let fixture = Fixture::new("3.6");
     for wal in ["data/member/wal", "alias/member/wal", "chain"] {

@@ -154,7 +154,7 @@ impl Node {
             "this member has committed entries that the leader lacks: etcd has run again after other members moved to \
              kv, so there are two histories. To keep that of kv, move the directories of this member away, and start \
              it with --initial-cluster-state=existing. To keep that of etcd, stop all members, and on each, move \
-             member away, and rename member.etcd to member"
+             member away, and rename member.etcd to member. In a --wal-dir, replace the files with those in wal.etcd"
                 .into(),
         );
         self.end(&fault);

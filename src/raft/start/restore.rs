@@ -9,6 +9,7 @@
 //! The log is written first and the applied index last, so a server rejects a directory from an interrupted restore.
 
 use std::cmp::Reverse;
+use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -53,7 +54,7 @@ impl Restore {
         let checked = cluster.check_advertised(name, &self.initial.advertise_peer_urls);
         checked.map_err(Fault::Misconfigured)?;
 
-        if !is_vacant(&self.data_dir) && !is_new_disk(&self.data_dir) {
+        if !is_vacant(&self.data_dir) && !has_only_leftovers(&self.data_dir) {
             let dir = self.data_dir.display().to_string();
             let text = format!("data-dir {dir:?} not empty or could not be read");
             let reason = Reason::new(LocalCause::DirectoryNotEmpty, text);
@@ -61,7 +62,7 @@ impl Restore {
         }
         if let Some(wal) = &self.wal_dir
             && wal.exists()
-            && !is_new_disk(wal)
+            && !has_only_leftovers(wal)
         {
             let wal = wal.display().to_string();
             return Err(Fault::WrongFiles(format!("wal-dir {wal:?} exists")));
@@ -82,11 +83,13 @@ fn is_vacant(dir: &Path) -> bool {
     }
 }
 
-/// Returns true if `dir` contains only `lost+found`. It is then a mount point, which cannot be created or removed.
-fn is_new_disk(dir: &Path) -> bool {
+/// Returns true if `dir` contains only what the wipe of a member leaves: `lost+found` of a mount point, which cannot be
+/// created or removed, or etcd's files after an import.
+fn has_only_leftovers(dir: &Path) -> bool {
     let names = fs::read_dir(dir).into_iter().flatten().flatten();
     let names: Vec<_> = names.map(|entry| entry.file_name()).collect();
-    names == [LOST_AND_FOUND]
+    let is_leftover = |name: &OsString| name == LOST_AND_FOUND || name == "member.etcd";
+    !names.is_empty() && names.iter().all(is_leftover)
 }
 
 /// Removes the log and the tables of a failed restore. Other files stay, because another program may have put them into

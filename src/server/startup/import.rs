@@ -51,7 +51,11 @@ pub(super) async fn run(config: &Config, tls: &Tls, sockets: &[Bound]) -> Result
     let dirs = dirs(config);
     if dirs.has_etcd_files() {
         let voters = convert(config).await?;
-        if !config.force_new_cluster && !config.recover {
+        if config.recover {
+            // A refused recovery must leave etcd's files in place.
+            let urls = Vec::from_iter(voters.iter().flatten().flat_map(|url| Url::parse(url)));
+            recover::check_others(config, tls, &urls).await?;
+        } else if !config.force_new_cluster {
             let callers = Callers::default();
             let settings = tls.peer_listener(config);
             let listener = StartupListener::for_peers(config, None, &callers, sockets, &settings);
@@ -133,7 +137,14 @@ async fn until_kv_answers(tls: &Tls, urls: &[String]) -> Answer {
                     return Answer::Runs;
                 }
                 Ok(page) if page.status == StatusCode::SERVICE_UNAVAILABLE => {
-                    return Answer::Starts;
+                    match dialer
+                        .get(&url.target(), recover::EMPTY_PATH, REQUEST_TIMEOUT)
+                        .await
+                    {
+                        Ok(page) if page.status == StatusCode::OK => "it has no data".into(),
+                        Ok(_) => return Answer::Starts,
+                        Err(error) => error.to_string(),
+                    }
                 }
                 Ok(_) => "it still runs etcd".into(),
                 Err(error) => error.to_string(),

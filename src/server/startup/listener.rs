@@ -92,7 +92,10 @@ impl kv_net::Service for Peers {
 
         let urls = peer::sender(&request).map(|(_, urls)| urls);
         let is_running = urls.is_some();
-        self.callers.note(urls.unwrap_or_default());
+        // A member that waits for other members of kv must not count a caller that runs etcd.
+        if self.newcomer.is_some() || request.uri().path() == peer_dialer::PATH {
+            self.callers.note(urls.unwrap_or_default());
+        }
 
         let (Some(newcomer), peer_dialer::PATH) = (&self.newcomer, request.uri().path()) else {
             let text = "this member is still starting; try again later";

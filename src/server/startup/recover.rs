@@ -132,7 +132,7 @@ fn check_own_files(config: &Config) -> Result<(), Fault> {
     Ok(())
 }
 
-async fn check_others(config: &Config, tls: &Tls, urls: &[Url]) -> Result<(), Fault> {
+pub(super) async fn check_others(config: &Config, tls: &Tls, urls: &[Url]) -> Result<(), Fault> {
     let checks = urls.iter().map(|url| check_other(config, tls, url));
     try_join_all(checks).await.map(drop)
 }
@@ -423,7 +423,7 @@ fn next_steps(config: &Config, added: &[Member]) -> String {
                3. To add members:  docs/guides/members.md\n";
     }
 
-    text += "2. On each other member, move the data directory aside. With their old data, they exit when they reach this one.\n\
+    text += "2. On each other member, move the data directory aside. With their old data, they can form a second cluster.\n\
         3. Start them with their usual commands. They receive all data from this member.\n";
     if added.is_empty() {
         return text;
