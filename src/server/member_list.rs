@@ -149,7 +149,6 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
         client_urls: row.client_urls,
         ..Member::default()
     });
-    let revision = peer_dialer::read_id(&page.headers, peer_dialer::REVISION);
     Reply::Clusters(vec![Roster {
         cluster_id: list.cluster_id,
         incarnation,
@@ -157,7 +156,6 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
         removed: list.removed,
         has_leader: list.has_leader,
         is_forced: list.is_forced,
-        revision: revision.unwrap_or_default().cast_signed(),
     }])
 }
 

@@ -35,8 +35,6 @@ pub(crate) const INCARNATION: HeaderName = HeaderName::from_static("x-kv-incarna
 pub(crate) const LEADER: HeaderName = HeaderName::from_static("x-kv-leader");
 /// In the same response: 1 if a force or a recovery has chosen the cluster's data.
 pub(crate) const FORCED: HeaderName = HeaderName::from_static("x-kv-forced");
-/// In the same response: the revision, in hexadecimal.
-pub(crate) const REVISION: HeaderName = HeaderName::from_static("x-kv-revision");
 
 /// A recipient ID that matches any member.
 pub(crate) const ANY_MEMBER: u64 = 0;

@@ -30,7 +30,6 @@ impl Standing {
             cluster: machine.cluster.clone().into(),
             is_forcing: false,
             is_sole_voter,
-            revision: Some(machine.store.revision()),
             is_unwritten: machine.is_unused(),
         };
         (is_sole_voter || standing.has_others()).then_some(standing)

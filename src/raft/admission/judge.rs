@@ -19,8 +19,6 @@ pub struct Standing {
     pub(crate) is_forcing: bool,
     /// True if no other member has a vote.
     pub(crate) is_sole_voter: bool,
-    /// The store's revision. `None` while the log has entries that are not applied.
-    pub(crate) revision: Option<i64>,
     /// True if no client has ever stored anything, except the user root.
     pub(crate) is_unwritten: bool,
 }
@@ -62,10 +60,10 @@ impl Standing {
         }
 
         // The operator's last decision holds. If each side has replaced the other, it is unknown which came last.
-        let is_replaced = other.has_replaced(own.cluster_id, id, urls);
+        let is_replaced = other.has_replaced(id, urls);
         let has_replaced = other
             .started()
-            .any(|member| own.has_replaced(other.cluster_id, member.id, &member.peer_urls));
+            .any(|member| own.has_replaced(member.id, &member.peer_urls));
         if is_replaced && !has_replaced && self.is_unwritten && other.awaits(urls) {
             return Ruling::Rejoin;
         }
@@ -75,17 +73,15 @@ impl Standing {
         }
 
         // A lone founder has lost the data of a cluster that has had it. That cluster may lack a leader for this very reason.
-        if self.is_founder() && other.has_had(id) {
+        if self.is_founder() && other.has_had(self.own) {
             return Ruling::Stop;
         }
 
-        let is_removed = other.removed.contains(&id);
+        let is_removed = other.cluster_id == own.cluster_id && other.removed.contains(&id);
         let has_run_there = other.started().any(|member| is_at(member, urls));
         let is_restored_apart = !own.is_forced && other.is_restored_alone();
-        // Of two clusters with one `--join`, the one with fewer writes yields.
-        let is_smaller =
-            source == Source::Join && self.revision.is_some_and(|own| own <= other.revision);
-        let is_outranked = is_replaced || has_run_there || is_restored_apart || is_smaller;
+        let is_needless = source == Source::Join && self.is_unwritten;
+        let is_outranked = is_replaced || has_run_there || is_restored_apart || is_needless;
         let is_working = source != Source::Caller && other.has_leader;
         stop_if(is_working && (is_removed || is_outranked && !has_replaced))
     }
@@ -131,7 +127,7 @@ impl Standing {
 }
 
 impl Roster {
-    /// Describes a cluster, without its leader and its revision.
+    /// Describes a cluster, without its leader.
     pub fn of(cluster_id: u64, cluster: &Cluster) -> Roster {
         Roster {
             cluster_id,
@@ -150,15 +146,19 @@ impl Roster {
     }
 
     /// Returns true if this cluster was recovered, and has removed that member of another cluster, or expects its successor.
-    fn has_replaced(&self, cluster_id: u64, id: u64, urls: &[String]) -> bool {
-        let has_removed = self.cluster_id == cluster_id && self.removed.contains(&id);
-        self.is_forced && has_removed || self.awaits(urls)
+    fn has_replaced(&self, id: u64, urls: &[String]) -> bool {
+        self.is_forced && self.removed.contains(&id) || self.awaits(urls)
     }
 
     /// Returns true if the member has run in this cluster, or in the one that it was recovered from.
-    fn has_had(&self, id: u64) -> bool {
-        let mut members = self.members.iter().filter(|member| member.id == id);
-        self.removed.contains(&id)
+    fn has_had(&self, own: Identity) -> bool {
+        // An unrelated cluster can list the same ID among its founders, and remove it although it has never started there.
+        let is_related = self.is_forced || self.cluster_id == own.cluster_id;
+        let mut members = self
+            .members
+            .iter()
+            .filter(|member| member.id == own.member_id);
+        is_related && self.removed.contains(&own.member_id)
             || members.any(|member| self.is_forced || !member.client_urls.is_empty())
     }
 
@@ -250,7 +250,7 @@ mod tests {
             self.clone().listing(&[id]).begin()
         }
 
-        /// Returns the ruling for member `id` at this `revision`. The `other` cluster has a leader, and revision 5.
+        /// Returns the ruling for member `id` at this `revision`. The `other` cluster has a leader.
         fn judge(&self, id: u64, revision: i64, other: &History, source: Source) -> Ruling {
             let started = self
                 .1
@@ -264,12 +264,10 @@ mod tests {
                 cluster: self.1.clone().into(),
                 is_forcing: false,
                 is_sole_voter: started.count() == 1,
-                revision: Some(revision),
                 is_unwritten: revision == 1,
             };
             let other = Roster {
                 has_leader: true,
-                revision: 5,
                 ..Roster::of(other.0, &other.1)
             };
             standing.judge(&urls(id), &other, source)
@@ -314,7 +312,8 @@ mod tests {
             History::restored(&[2]).judge(2, 2, &empty, InitialCluster),
             Run
         );
-        assert_eq!(History::founded(&[2]).judge(2, 9, &empty, Join), Run);
+        assert_eq!(History::founded(&[2]).judge(2, 2, &empty, Join), Run);
+        assert_eq!(grown.forced(2).judge(2, 2, &empty, Join), Run);
 
         assert_eq!(empty.judge(1, 9, &grown, Caller), Stop);
         assert_eq!(empty.judge(1, 1, &History::founded(&[2]), Join), Stop);

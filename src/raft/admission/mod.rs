@@ -70,7 +70,6 @@ pub struct Roster {
     pub has_leader: bool,
     /// True if `--force-new-cluster`, `--recover` or `--recover-from` has chosen its data.
     pub is_forced: bool,
-    pub revision: i64,
 }
 
 /// This member's identity and the membership, as reported by the other members.

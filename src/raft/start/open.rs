@@ -228,9 +228,7 @@ fn standing(
         // As in etcd, the flag has no effect on a member without a log.
         is_forcing: has_log && (options.force_new_cluster || raises_alone),
         is_sole_voter,
-        revision: is_applied.then(|| machine.store.revision()),
-        // Only a running member knows that.
-        is_unwritten: false,
+        is_unwritten: is_applied && machine.is_unused(),
     })
 }
 

@@ -125,8 +125,6 @@ fn members(member: &Member) -> Response<Body> {
     write_id(headers, peer_dialer::INCARNATION, cluster.incarnation());
     write_id(headers, peer_dialer::LEADER, member.node.status().leader);
     write_id(headers, peer_dialer::FORCED, cluster.is_forced().into());
-    let revision = member.node.query_local(|machine| machine.store.revision());
-    write_id(headers, peer_dialer::REVISION, revision.unsigned_abs());
     with_cluster(member.identity(), response)
 }
 

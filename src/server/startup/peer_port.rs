@@ -115,7 +115,8 @@ impl<'a> Network<'a> {
     pub(super) async fn check(self, standing: Standing) -> Result<(), Fault> {
         let urls = texts(&self.config.advertise_peer);
         for (other, source) in self.listed_clusters(&standing).await {
-            if standing.judge(&urls, &other, source) != Ruling::Run {
+            // Only a running member can rejoin.
+            if standing.judge(&urls, &other, source) == Ruling::Stop {
                 return Err(standing.second_cluster(&other, source));
             }
         }
@@ -169,9 +170,7 @@ impl<'a> Network<'a> {
             .listen_peer
             .iter()
             .any(|url| config.advertise_peer.contains(url));
-        if own.name == config.name && !(listed.is_some() && listens_here)
-            || standing.cluster.members().len() == 1
-        {
+        if own.name == config.name && !(listed.is_some() && listens_here) {
             return Ok(());
         }
 

@@ -22,6 +22,7 @@ DIFFERENCES = {
     "founded-again": Difference("the cluster of this member runs without it", "A lone member that has lost its data exits"),
     "restored-alone": Difference("this member is a cluster of its own", "A member that was restored or forced alone exits"),
     "force-refused": Difference("would become a second cluster", "A member with `--force-new-cluster` does not start"),
+    "abandoned-recovery": Difference("the cluster was recovered without this member", "A cluster that was restored after a recovery"),
     "copy": Difference("is a copy of the data of member", "A copy of a data directory does not start"),
     "db-is-a-directory": Difference("failed step: has-db", "`member/snap/db` is a directory"),
 }
@@ -93,6 +94,12 @@ FINDINGS = {
     "restore-on-kubeadms-third": f"{KUBEADM}:123 save wipe:123 recover-from:3 start:3 start:1 start:2 check:123",
     "kubeadms-first-starts-before-the-restore": f"{KUBEADM}:123 save wipe:123 recover-from:3 start:1 wait:2 start:3 start:2 check:123",
     "recovery-beside-a-forced-process": f"found:1 check:1 force:1 unforce:1 {add(2)} check:12 wipe:2 recover:1 start:2 check:12",
+    "old-members-return-after-a-force-on-a-restore": f"{THREE} save kill:123 restore:1/123 force:1 check start:23 check",
+    "restore-on-a-machine-that-was-replaced-once": f"{THREE}:123 wipe:1 start:1 check:123 save kill:123 wipe:1 recover-from:1 start:23 start:1 check:1",
+    "unrelated-cluster-removes-the-same-id": "found:1 check stop:1 found:23/123 check start:1 check remove:1 check",
+    "copy-of-a-lone-member": "found:1 check stop:1 copy:12 start:1 announce-learner:2 start:2 check",
+    "return-to-etcd-beside-an-empty-member": "etcd:123 found:123 check stop:1 migrate:1 start:1 wipe:3 migrate:3 start:3 wait:4 stop:13 etcd:1 start:1 check",
+    "return-to-etcd-after-a-trial": "etcd:123 found:123 check stop:1 migrate:1 start:1 wait:2 stop:1 etcd:1 start:1 check",
     "recovery-with-an-old-list": f"found:123 check:123 remove:3 kill:3 {add(4)} check:124 kill:1 wipe:24 recover:1 start:1 start:24 check:124",
 }
 
@@ -104,6 +111,9 @@ WORSE = {
     "restored-alone": f"{THREE} save kill:123 restore:1 start:1 check start:23 check",
     "force-refused": f"{THREE} force:1 check",
     "missed-restore": "found:123 save kill:123 restore:13/123 start:13 check check start:2 check",
+    "abandoned-recovery": (
+        f"{THREE} save kill:123 force:1 unforce:1 announce-learner:2 kill:1 token restore:23/123 flags:23/123 start:23 check start:1 check"
+    ),
     "copy": f"{THREE} kill:123 copy:12 start:23 check",
     "db-is-a-directory": "found:1 check has-db:1 check",
 }
