@@ -60,6 +60,17 @@ pub struct EtcdDirectory {
     rules: Rules,
 }
 
+/// The members with which an imported member will run.
+pub struct Peers {
+    pub own_id: u64,
+    pub others: Vec<Peer>,
+}
+
+pub struct Peer {
+    pub urls: Vec<String>,
+    pub is_learner: bool,
+}
+
 impl EtcdDirectory {
     /// Reads etcd's database from `data_dir`, and its log from the directory `wal`.
     pub fn read(data_dir: &Path, wal: &Path, rules: Rules) -> Result<EtcdDirectory> {
@@ -185,8 +196,8 @@ impl EtcdDirectory {
         })
     }
 
-    /// Returns the peer URLs of each other voter at the end of the log. An election needs a majority of these members.
-    pub(crate) fn other_voters(&self) -> Result<Vec<Vec<String>>> {
+    /// Returns the other members at the end of the log.
+    pub(crate) fn peers(&self) -> Result<Peers> {
         let mut members = self.members.clone();
         self.log.entries(self.applied.index, &mut |entry| {
             if let Request::Members(change, member) = self.decode(&entry)? {
@@ -195,14 +206,16 @@ impl EtcdDirectory {
             Ok(())
         })?;
 
-        members.current.remove(&self.log.metadata.member_id);
-        let voters = members
-            .current
-            .into_values()
-            .filter(|member| !member.is_learner);
-        Ok(voters
-            .map(|member| member.peer_urls.unwrap_or_default())
-            .collect())
+        let own_id = self.log.metadata.member_id;
+        members.current.remove(&own_id);
+        let others = members.current.into_values().map(|member| Peer {
+            urls: member.peer_urls.unwrap_or_default(),
+            is_learner: member.is_learner,
+        });
+        Ok(Peers {
+            own_id,
+            others: others.collect(),
+        })
     }
 
     /// Converts the log entries that etcd has not applied to its database into entries of kv's log, and passes them to

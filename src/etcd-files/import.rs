@@ -17,7 +17,7 @@ use kv_text::{format_duration, human_size};
 use tracing::{info, warn};
 
 use super::database::Contents;
-use super::directory::{EtcdDirectory, Rules};
+use super::directory::{EtcdDirectory, Peers, Rules};
 use super::dirs::{Dirs, MARKER, check_target};
 use super::{DATABASE, ambiguity, database, wal};
 
@@ -35,8 +35,8 @@ pub struct Options {
 
 /// Imports etcd's files, unless that was done before. After a failure, the directories are as they were. Blocks.
 ///
-/// Returns the peer URLs of each other voter. [`Dirs::finish_import`] makes the import final.
-pub fn run(dirs: &Dirs, options: &Options) -> Result<Vec<Vec<String>>> {
+/// [`Dirs::finish_import`] makes the import final.
+pub fn run(dirs: &Dirs, options: &Options) -> Result<Peers> {
     let directory = if dirs.is_imported() {
         dirs.check_one_history()?;
         EtcdDirectory::read(&dirs.data, &dirs.etcd_wal(), options.rules)
@@ -44,8 +44,8 @@ pub fn run(dirs: &Dirs, options: &Options) -> Result<Vec<Vec<String>>> {
         import(dirs, options)
     };
 
-    let voters = directory.and_then(|directory| directory.other_voters());
-    voters.map_err(|fault| explain(dirs, fault))
+    let peers = directory.and_then(|directory| directory.peers());
+    peers.map_err(|fault| explain(dirs, fault))
 }
 
 /// Adds advice to the error of an import.

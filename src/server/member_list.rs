@@ -282,6 +282,13 @@ pub(crate) async fn find_by_name(
     Ok(known(own?, list))
 }
 
+/// Returns true if the `page` is the member list of a cluster that has this member, or has removed it.
+pub(crate) fn knows(page: &Page, id: u64) -> bool {
+    let has_member =
+        |list: MemberList| list.rows.iter().any(|row| row.id == id) || list.removed.contains(&id);
+    read_members(page).is_some_and(has_member)
+}
+
 fn read_members(page: &Page) -> Option<MemberList> {
     let removed = page.headers.get(peer_dialer::REMOVED);
     let removed = removed

@@ -439,6 +439,11 @@ fn wiped_member_can_be_restored_or_imported_again() {
             .join("snap/db")
             .is_file()
     );
+
+    server.kill();
+    fixture.sh(&format!("rm -r {data}/member"));
+    let restored = fixture.kv(&["restore", &saved, "--data-dir", &data]);
+    assert!(restored.status.success(), "{restored:?}");
 }
 
 #[test]

@@ -84,11 +84,14 @@ fn is_vacant(dir: &Path) -> bool {
 }
 
 /// Returns true if `dir` contains only what the wipe of a member leaves: `lost+found` of a mount point, which cannot be
-/// created or removed, or etcd's files after an import.
+/// created or removed, or the files that an import has moved aside.
 fn has_only_leftovers(dir: &Path) -> bool {
     let names = fs::read_dir(dir).into_iter().flatten().flatten();
     let names: Vec<_> = names.map(|entry| entry.file_name()).collect();
-    let is_leftover = |name: &OsString| name == LOST_AND_FOUND || name == "member.etcd";
+    let is_leftover = |name: &OsString| {
+        let name = name.to_string_lossy();
+        name == LOST_AND_FOUND || name.starts_with("member.etcd") || name.starts_with("kv.old.")
+    };
     !names.is_empty() && names.iter().all(is_leftover)
 }
 

@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::StatusCode;
 use kv_base::Fault;
-use kv_etcd_files::directory::Rules;
+use kv_etcd_files::directory::{Peers, Rules};
 use kv_etcd_files::dirs::Dirs;
 use kv_etcd_files::import;
 use kv_net::{Bound, Url};
@@ -23,7 +23,7 @@ use tracing::{info, warn};
 use super::listener::StartupListener;
 use super::recover;
 use crate::config::Config;
-use crate::member_list::Callers;
+use crate::member_list::{self, Callers};
 use crate::peer_dialer;
 use crate::tls::Tls;
 
@@ -50,17 +50,19 @@ pub(super) async fn move_into_place(config: &Config) -> Result<(), Fault> {
 pub(super) async fn run(config: &Config, tls: &Tls, sockets: &[Bound]) -> Result<(), Fault> {
     let dirs = dirs(config);
     if dirs.has_etcd_files() {
-        let voters = convert(config).await?;
+        let peers = convert(config).await?;
         if config.recover {
             // A refused recovery must leave etcd's files in place.
-            let urls = Vec::from_iter(voters.iter().flatten().flat_map(|url| Url::parse(url)));
+            let urls = peers.others.iter().flat_map(|peer| &peer.urls);
+            recover::check_tls_flags(config, urls.clone())?;
+            let urls = Vec::from_iter(urls.flat_map(|url| Url::parse(url)));
             recover::check_others(config, tls, &urls).await?;
         } else if !config.force_new_cluster {
             let callers = Callers::default();
             let settings = tls.peer_listener(config);
             let listener = StartupListener::for_peers(config, None, &callers, sockets, &settings);
             let _listener = listener.map_err(Fault::no_resource)?;
-            wait_for_majority(config, tls, &voters, &callers).await;
+            wait_for_majority(config, tls, &peers, &callers).await;
         }
     }
 
@@ -74,7 +76,7 @@ pub(super) async fn run(config: &Config, tls: &Tls, sockets: &[Bound]) -> Result
     Ok(())
 }
 
-async fn convert(config: &Config) -> Result<Vec<Vec<String>>, Fault> {
+async fn convert(config: &Config) -> Result<Peers, Fault> {
     let [election, heartbeat] =
         [config.election, config.heartbeat].map(|duration| duration.as_millis() as u64);
     let options = import::Options {
@@ -90,12 +92,17 @@ async fn convert(config: &Config) -> Result<Vec<Vec<String>>, Fault> {
     blocking(move || import::run(&dirs, &options)).await
 }
 
-/// Returns once this member and the other `voters` that run kv are a majority. One running member is enough, also if it
+/// Returns once this member and the other voters that run kv are a majority. One running member is enough, also if it
 /// is only a caller: it has seen such a majority, and may know of later changes of members.
-async fn wait_for_majority(config: &Config, tls: &Tls, voters: &[Vec<String>], callers: &Callers) {
-    let mut answers =
-        FuturesUnordered::from_iter(voters.iter().map(|urls| until_kv_answers(tls, urls)));
-    let mut missing = voters.len().div_ceil(2);
+async fn wait_for_majority(config: &Config, tls: &Tls, peers: &Peers, callers: &Callers) {
+    let voters = peers.others.iter().filter(|peer| !peer.is_learner);
+    let mut missing = voters.clone().count().div_ceil(2);
+    let mut answers = FuturesUnordered::from_iter(voters.map(|voter| {
+        // A copy of another member's directory has this process among its voters.
+        let urls = voter.urls.iter().flat_map(|url| Url::parse(url));
+        let urls = urls.filter(|url| !config.advertise_peer.contains(url));
+        until_kv_answers(tls, urls.collect(), peers.own_id)
+    }));
     let mut log_at = Instant::now();
 
     while missing > 0 && callers.urls().is_empty() {
@@ -127,14 +134,17 @@ enum Answer {
     Starts,
 }
 
-async fn until_kv_answers(tls: &Tls, urls: &[String]) -> Answer {
+async fn until_kv_answers(tls: &Tls, urls: Vec<Url>, own_id: u64) -> Answer {
     let dialer = tls.dialer.clone().connecting_within(Timing::TCP_CONNECT);
     let mut log_at = Instant::now() + LOG_INTERVAL;
     loop {
-        for url in urls.iter().flat_map(|url| Url::parse(url)) {
+        for url in &urls {
             let error = match dialer.get(&url.target(), "/members", REQUEST_TIMEOUT).await {
                 Ok(page) if page.headers.contains_key(peer_dialer::INCARNATION) => {
-                    return Answer::Runs;
+                    if member_list::knows(&page, own_id) {
+                        return Answer::Runs;
+                    }
+                    "it runs another cluster".into()
                 }
                 Ok(page) if page.status == StatusCode::SERVICE_UNAVAILABLE => {
                     match dialer

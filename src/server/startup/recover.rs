@@ -294,7 +294,8 @@ async fn write_members(
 
     let mut expected = Vec::new();
     let check = async |standing: Standing| {
-        check_tls_flags(config, &standing)?;
+        let members = standing.cluster.members();
+        check_tls_flags(config, members.flat_map(|member| &member.peer_urls))?;
         expected = expected_members(config, &standing);
 
         // Unlike `--join`, `--initial-cluster` may lack members.
@@ -344,11 +345,13 @@ async fn change_members(config: &Config, node: &Node, added: &[Member]) -> Resul
 }
 
 /// Fails if the other members use TLS and this command does not. It could then not find out that they still work.
-fn check_tls_flags(config: &Config, standing: &Standing) -> Result<(), Fault> {
-    let members = standing.cluster.members();
-    let mut urls = members.flat_map(|member| &member.peer_urls);
+pub(super) fn check_tls_flags<'a>(
+    config: &Config,
+    peer_urls: impl Iterator<Item = &'a String>,
+) -> Result<(), Fault> {
     let uses_tls = config.advertise_peer.iter().any(Url::is_secure);
-    if uses_tls || !urls.all(|url| url.starts_with("https:")) {
+    let mut urls = peer_urls.peekable();
+    if uses_tls || urls.peek().is_none() || !urls.all(|url| url.starts_with("https:")) {
         return Ok(());
     }
     Err(refusal(

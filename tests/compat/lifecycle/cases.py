@@ -99,6 +99,9 @@ FINDINGS = {
     "unrelated-cluster-removes-the-same-id": "found:1 check stop:1 found:23/123 check start:1 check remove:1 check",
     "copy-of-a-lone-member": "found:1 check stop:1 copy:12 start:1 announce-learner:2 start:2 check",
     "return-to-etcd-beside-an-empty-member": "etcd:123 found:123 check stop:1 migrate:1 start:1 wipe:3 migrate:3 start:3 wait:4 stop:13 etcd:1 start:1 check",
+    "return-to-etcd-beside-an-empty-founder": (
+        f"etcd:123 found:1 {add(2)} {add(3)} check stop:2 migrate:2 start:2 wipe:1 migrate:1 start:1 wait:4 stop:12 etcd:2 start:2 check"
+    ),
     "return-to-etcd-after-a-trial": "etcd:123 found:123 check stop:1 migrate:1 start:1 wait:2 stop:1 etcd:1 start:1 check",
     "recovery-with-an-old-list": f"found:123 check:123 remove:3 kill:3 {add(4)} check:124 kill:1 wipe:24 recover:1 start:1 start:24 check:124",
 }
