@@ -1,11 +1,12 @@
 //! Finds the chains of an archive, and their periods. It reads only names and JSON files, so it needs no key.
 
-use std::cmp::Ordering;
+use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
 use kv_client::history::Point;
+use kv_state::machine::founding::REVISION_MARGIN;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -20,6 +21,8 @@ pub(super) const STARTED: &str = "started";
 pub(super) const BASE: &str = "base";
 pub(super) const MANIFEST: &str = "chain.json";
 pub(super) const TEST_PREFIX: &str = "verified-";
+/// A part of the error that a [`Test`] records if a chain and the next base disagree.
+pub(super) const DIFFERENCE: &str = "differ in the key";
 
 /// A revision, and a time at which it was the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -212,6 +215,12 @@ impl Chain {
         ))
     }
 
+    /// Returns true if the test has found other keys in the next base. That base then cannot replace this chain.
+    pub(super) fn is_contradicted(&self) -> bool {
+        self.failed_test()
+            .is_some_and(|error| error.contains(DIFFERENCE))
+    }
+
     pub(super) fn has_passed(&self) -> bool {
         self.test.is_some() && self.problem().is_none()
     }
@@ -306,13 +315,13 @@ impl Catalog {
         self.chains.iter().max_by_key(|chain| chain.end.time_ms)
     }
 
-    /// Returns the chain that has the last archived revision of a [`History::cluster`].
-    pub(super) fn last_of(&self, cluster: u64) -> Option<&Chain> {
-        let own = self
-            .chains
-            .iter()
-            .filter(|chain| chain.manifest.history.cluster == cluster);
-        own.max_by_key(|chain| (chain.manifest.history.forks, chain.end))
+    /// Returns the last chain of each history of a [`History::cluster`], the most recently extended first.
+    pub(super) fn ends_of(&self, cluster: u64) -> Vec<&Chain> {
+        let mut own = self.histories();
+        own.retain(|history| history.cluster == cluster);
+        let mut ends = Vec::from_iter(own.into_iter().map(|history| self.end_of(history)));
+        ends.sort_by_key(|chain| Reverse(chain.end.time_ms));
+        ends
     }
 
     /// Returns what is wrong with each broken or damaged chain.
@@ -400,7 +409,10 @@ impl Catalog {
         });
 
         let last_seen = times.filter(|time_ms| *time_ms < first.base.time_ms).max();
-        last_seen.is_some() && (first.base.revision == 1 || first.oldest_change_ms > last_seen)
+        // A recovery raises the revision. That shows even after clients have changed each key.
+        let has_only_new_changes =
+            first.oldest_change_ms > last_seen && first.base.revision < REVISION_MARGIN;
+        last_seen.is_some() && (first.base.revision == 1 || has_only_new_changes)
     }
 
     /// Describes the problem if the archiver has returned to a history from which the cluster was recovered or restored.

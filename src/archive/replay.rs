@@ -24,7 +24,7 @@ use kv_state::v2;
 use kv_storage::tables::Tables;
 use parking_lot::Mutex;
 
-use super::catalog::{self, BASE, Chain, Moment};
+use super::catalog::{self, BASE, Chain, DIFFERENCE, Moment};
 use super::codec::{self, Key};
 use super::segment::{self, Entry, Mark, Segment};
 use super::{Archive, Error, Result};
@@ -174,43 +174,32 @@ impl<'a> Replayer<'a> {
             };
             // Name the revision instead of the key: the result of a test is not encrypted.
             Err(Error::Damaged(format!(
-                "{} and the base of {} differ in the key that changed at revision {}",
+                "{} and the base of {} {DIFFERENCE} that changed at revision {}",
                 ids[0], ids[1], kv.mod_revision
             )))
         });
         compared.await
     }
 
-    /// Returns true if `other` has each of these keys with the same value and revisions, also as an old version.
+    /// Returns true if `other` has each of these keys with the same value and revisions, also as an old version, and has
+    /// revived no deleted key. Of users and v2 keys, only the names are compared.
     pub(super) async fn is_contained_in(&self, other: &Replayer<'_>) -> Result<bool> {
         let theirs = other.state.clone();
         let _bar = progress::time(Voice::Own, "comparing the keys".into());
         let compared = self.with(move |ours| {
+            let mut theirs = theirs.lock();
             ours.compact()?;
-            // Users and v2 keys are not compared. If there is nothing else, an empty cluster would pass.
-            let machine = ours.replay.machine();
-            if machine.store.live_keys() == 0 {
-                return Ok(
-                    !machine.auth.is_enabled() && machine.v2.names(v2::KEYS).next().is_none()
-                );
+            if !ours.names().is_subset(&theirs.names()) || !is_among(ours.keys(), theirs.keys())? {
+                return Ok(false);
             }
 
-            let theirs = theirs.lock();
-            let mut versions = theirs.keys();
-            for kv in ours.keys() {
-                let kv = kv?;
-                let is_other = |version: &tables::Result<KeyValue>| {
-                    version.as_ref().is_ok_and(|version| *version != kv)
-                };
-                if versions
-                    .find(|version| !is_other(version))
-                    .transpose()?
-                    .is_none()
-                {
-                    return Ok(false);
-                }
-            }
-            Ok(true)
+            theirs.compact()?;
+            let end = ours.applied.revision;
+            let is_newer = |kv: &KeyValue| kv.mod_revision > end;
+            let older = theirs
+                .keys()
+                .take_while(|kv| !kv.as_ref().is_ok_and(is_newer));
+            is_among(older, ours.keys())
         });
         compared.await
     }
@@ -353,6 +342,14 @@ impl State {
         Ok(self.replay.compact(&mut |batch| self.tables.load(batch))?)
     }
 
+    /// Returns the names of the users, and those at the top of the v2 keys.
+    fn names(&self) -> HashSet<String> {
+        let machine = self.replay.machine();
+        let users = machine.auth.export().users.into_iter();
+        let users = users.filter_map(|record| Some(format!("user {:?}", record.user?.name)));
+        users.chain(machine.v2.names(v2::KEYS)).collect()
+    }
+
     /// Returns the versions of all keys, in the order of their revisions. After a compaction, these are the current ones.
     fn keys(&self) -> impl Iterator<Item = tables::Result<KeyValue>> {
         let pairs = tables::pages(&self.tables, Table::Revisions).flat_map(|page| match page {
@@ -363,6 +360,21 @@ impl State {
         let live = records.filter(|record| !record.as_ref().is_ok_and(Record::is_tombstone));
         live.map(|record| Ok(record?.kv))
     }
+}
+
+/// Returns true if `all` has each of the `wanted` versions. Both are in the order of their revisions.
+fn is_among(
+    wanted: impl Iterator<Item = tables::Result<KeyValue>>,
+    mut all: impl Iterator<Item = tables::Result<KeyValue>>,
+) -> Result<bool> {
+    for kv in wanted {
+        let kv = kv?;
+        let found = all.find(|version| !version.as_ref().is_ok_and(|version| *version != kv));
+        if found.transpose()?.is_none() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 fn first_difference(

@@ -24,7 +24,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::catalog::{self, Catalog, History, STARTED};
+use super::catalog::{self, Catalog, Chain, History, STARTED};
 use super::feed::{self, Draft, Feed, Resumed};
 use super::metrics::Metrics;
 use super::segment::Mark;
@@ -101,6 +101,7 @@ impl Run {
             right_to_begin: Semaphore::new(1),
             current: RefCell::default(),
             is_urgent: Cell::new(false),
+            is_connected: Cell::new(false),
             has_untested: Notify::new(),
             reported: RefCell::default(),
             stop: CancellationToken::new(),
@@ -144,6 +145,8 @@ struct Archiver {
     current: RefCell<Option<(String, CancellationToken)>>,
     /// Whether the next snapshot may follow the last one without a pause.
     is_urgent: Cell<bool>,
+    /// Whether the last read of a watch has succeeded.
+    is_connected: Cell<bool>,
     has_untested: Notify,
     /// The last error that was printed. It is not repeated.
     reported: RefCell<String>,
@@ -365,33 +368,59 @@ impl Archiver {
         side: &Side,
     ) -> Result<(History, Option<(Writer, Feed)>)> {
         let cluster = side.copy_id;
-        let Some(last) = catalog.last_of(cluster) else {
+        let ends = catalog.ends_of(cluster);
+        let Some((last, earlier)) = ends.split_first() else {
             return Ok((History { cluster, forks: 0 }, None));
         };
 
-        let mut writer = None;
-        let mut mark = Mark::without_digest(last.end.revision);
-        if let Ok(key) = self.archive.key(last) {
-            match Writer::resume(&self.archive, last, key).await {
-                Ok(resumed) => (writer, mark) = (Some(resumed.0), resumed.1),
+        let (writer, mark) = self.reopen(last).await?;
+        let history = last.manifest.history;
+        match Feed::resume(side.clone(), &mark).await? {
+            Resumed::Feed(feed) => return Ok((history, writer.zip(Some(*feed)))),
+            Resumed::Compacted if self.is_same_despite_a_gap(side, &mark).await? => {
+                return Ok((history, None));
+            }
+            _ => {}
+        }
+
+        // A restored etcd keeps its ID. Members with their old data may have returned since.
+        for chain in earlier {
+            let (writer, mark) = self.reopen(chain).await?;
+            if mark.digest.is_some()
+                && let Resumed::Feed(feed) = Feed::resume(side.clone(), &mark).await?
+            {
+                return Ok((chain.manifest.history, writer.zip(Some(*feed))));
+            }
+        }
+
+        let forks = ends.iter().map(|chain| chain.manifest.history.forks + 1);
+        let forks = forks.max().unwrap_or_default();
+        Ok((History { cluster, forks }, None))
+    }
+
+    /// Returns the writer that continues `chain`, if it is intact, and the mark of its last revision.
+    async fn reopen(&self, chain: &Chain) -> Result<(Option<Writer>, Mark)> {
+        if let Ok(key) = self.archive.key(chain) {
+            match Writer::resume(&self.archive, chain, key).await {
+                Ok((writer, mark)) => {
+                    return Ok((chain.problem().is_none().then_some(writer), mark));
+                }
                 Err(Error::Damaged(_)) => {}
                 Err(error) => return Err(error),
             }
         }
+        Ok((None, Mark::without_digest(chain.end.revision)))
+    }
 
-        let history = last.manifest.history;
-        let forks = last.manifest.history.forks + 1;
+    /// Returns true if the cluster still has the archived history, although it has compacted the `mark`.
+    ///
+    /// kv's incarnation shows that. An etcd that was founded again has the same ID, so it needs other evidence: a watch that
+    /// is still open, or a base at the mark's revision, which the test restore compares.
+    async fn is_same_despite_a_gap(&self, side: &Side, mark: &Mark) -> Result<bool> {
         let current = self.current.borrow().clone();
-        let is_followed = current.is_some_and(|(_, stop)| !stop.is_cancelled());
-        Ok(match Feed::resume(side.clone(), &mark).await? {
-            Resumed::Feed(feed) if last.problem().is_none() => (history, writer.zip(Some(*feed))),
-            Resumed::OtherHistory => (History { cluster, forks }, None),
-            // An etcd that was founded again has the same ID. After a gap, nothing shows that it has the same data.
-            Resumed::Compacted if !is_followed && !side.is_kv().await? => {
-                (History { cluster, forks }, None)
-            }
-            _ => (history, None),
-        })
+        let is_followed =
+            self.is_connected.get() && current.is_some_and(|(_, stop)| !stop.is_cancelled());
+        Ok(is_followed || side.is_kv().await? || side.revision().await? == mark.revision)
     }
 
     /// Takes a snapshot at the revision `first` or later, and stores it. Also returns its size.
@@ -446,6 +475,7 @@ impl Archiver {
                 interval = self.options.interval;
             }
             let filled = feed.fill(&mut draft, end, &recording.stop).await;
+            self.is_connected.set(filled.is_ok());
 
             let bytes = (draft.entries.len() + size_of::<Queued>()).min(BUFFER_BYTES);
             let permit = memory.clone().acquire_many_owned(bytes as u32).await;

@@ -224,11 +224,12 @@ pub(super) fn expired(catalog: &Catalog, keep: Duration) -> Vec<&str> {
 }
 
 /// Returns true if no tested chain of its history ends later, and no other history is known to continue its data.
+/// A later chain that contradicts this one counts as neither.
 fn may_be_the_only_copy(catalog: &Catalog, chain: &Chain) -> bool {
     let history = chain.manifest.history;
     let mut others = catalog.chains_of(history);
     let is_superseded = others.any(|other| other.has_passed() && other.end > chain.end);
-    !is_superseded && !catalog.is_continued(history)
+    chain.is_contradicted() || !is_superseded && !catalog.is_continued(history)
 }
 
 /// Deletes a chain. If that is interrupted, the rest is a remnant, and not a damaged chain.

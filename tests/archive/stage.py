@@ -97,10 +97,10 @@ class Stage:
         output = self.kv("archive", "restore", self.url, file, *flags)
         return file, int(re.match(r"Restored revision (\d+)", output)[1])
 
-    def restore_member(self, member, file, tool):
+    def restore_member(self, member, file, tool, *more):
         shutil.rmtree(member.data, ignore_errors=True)
         flags = ["--name", member.name, "--data-dir", member.data, "--initial-advertise-peer-urls", member.peer_url]
-        run(*tool, "snapshot", "restore", file, *flags, initial_cluster([member]))
+        run(*tool, "snapshot", "restore", file, *flags, *more, initial_cluster([member]))
 
     def read_snapshot(self, file, revision, programs=OWN):
         """Starts a server on a snapshot. Returns its keys at `revision`, and the granted TTL of their leases."""

@@ -266,13 +266,75 @@ class Archive(unittest.TestCase):
             self.assertEqual(len({chain["history"] for chain in stage.chains()}), 2)
 
     def test_status_fails_while_the_archiver_follows_a_replaced_cluster(self):
+        self.check_return_of_old_data(OWN)
+
+    @unittest.skipUnless(REAL_ETCD, "needs the real etcd")
+    def test_status_fails_while_the_archiver_follows_a_replaced_real_etcd(self):
+        self.check_return_of_old_data(real_etcd("3.7"))
+
+    @unittest.skipUnless(REAL_ETCD, "needs the real etcd")
+    def test_second_archiver_of_a_compacted_real_etcd_begins_no_history(self):
         with staged() as stage:
-            stage.start_cluster()
+            stage.start_cluster(programs=real_etcd("3.7"))
+            put(stage, b"key", 5)
+            stage.start_archiver(*FAST)
+            stage.wait_for_archive()
+            stage.call("kv/compaction", revision=stage.revision())
+            stage.start_archiver(*FAST)
+            until(lambda: len(stage.chains()) == 2)
+            self.assertEqual(len({chain["history"] for chain in stage.chains()}), 1)
+
+    def test_cluster_that_has_the_last_keys_but_not_the_last_state_needs_a_choice(self):
+        def delete_a_key(stage):
+            stage.call("kv/deleterange", key=b"deleted")
+
+        def add_a_user(stage):
+            stage.call("auth/user/add", name="alice", password="secret")
+
+        for change in delete_a_key, add_a_user:
+            with self.subTest(change.__name__), staged() as stage:
+                stage.start_cluster()
+                member, saved = stage.members[0], stage.top / "saved.db"
+                for key in b"kept", b"deleted":
+                    stage.call("kv/put", key=key)
+                stage.kv("snapshot", "save", saved, stage.endpoints)
+                change(stage)
+                stage.start_archiver(*FAST)
+                stage.wait_for_archive()
+
+                member.kill()
+                stage.restore_member(member, saved, OWN[1])
+                stage.start_members()
+                until(lambda: sum(bool(chain["test"]) for chain in stage.chains()) == 2)
+                until(lambda: stage.chains()[0]["test"]["continued_in"])
+                self.assertRaisesRegex(AssertionError, "choose a chain", stage.restore)
+
+    @unittest.skipUnless(REAL_ETCD, "needs the real etcd")
+    def test_real_etcd_that_is_restored_while_a_chain_is_due_begins_a_history(self):
+        with staged() as stage:
+            stage.start_cluster(programs=real_etcd("3.7"))
+            member, saved = stage.members[0], stage.top / "saved.db"
+            stage.kv("snapshot", "save", saved, stage.endpoints)
+            put(stage, b"lost", 5)
+            stage.start_archiver("--interval=100ms", "--base-pause=3s", "--chain-age=1s")
+            stage.wait_for_archive()
+            until(lambda: "the next chain begins in" in stage.log())
+
+            member.kill()
+            stage.restore_member(member, saved, stage.programs[1], "--bump-revision=1000", "--mark-compacted")
+            stage.start_members()
+            stage.wait_for_archive()
+            self.assertEqual(len({chain["history"] for chain in stage.chains()}), 2)
+
+    def check_return_of_old_data(self, programs):
+        with staged() as stage:
+            stage.start_cluster(programs=programs)
             member, saved, aside = stage.members[0], stage.top / "saved.db", stage.top / "aside"
             put(stage, b"old", 5)
             stage.start_archiver(*FAST)
-            stage.wait_for_archive()
             stage.kv("snapshot", "save", saved, stage.endpoints)
+            put(stage, b"lost", 2)
+            stage.wait_for_archive()
 
             def swap_data():
                 member.kill()
@@ -282,9 +344,11 @@ class Archive(unittest.TestCase):
 
             member.kill()
             os.rename(member.data, aside)
-            stage.restore_member(member, saved, OWN[1])
+            stage.restore_member(member, saved, programs[1])
             stage.start_members()
             until(lambda: len(stage.chains()) == 2)
+            put(stage, b"new", 3)
+            stage.wait_for_archive()
             swap_data()
             until(lambda: "has replaced it" in "".join(stage.status()["problems"]))
             swap_data()

@@ -33,8 +33,12 @@ impl Life {
         Vec::from_iter(newest.into_values().filter(|kv| kv.version > 0))
     }
 
-    fn has_had(&self, keys: &[&KeyValue]) -> bool {
+    /// Returns true if this history has had all last keys of `other`, and has revived none that `other` has deleted.
+    fn has_had(&self, other: &Life) -> bool {
+        let keys = other.keys();
+        let is_revived = |kv: &&KeyValue| kv.mod_revision <= other.revision() && !keys.contains(kv);
         keys.iter().all(|kv| self.versions().any(|own| own == *kv))
+            && !self.keys().iter().any(is_revived)
     }
 }
 
@@ -221,7 +225,7 @@ impl World {
     fn continues(&self, later: usize, life: usize) -> bool {
         let mut reached = vec![life];
         while let Some(next) = (0..self.lives.len()).find(|next| {
-            let has_had = |known: &usize| self.lives[*next].has_had(&self.lives[*known].keys());
+            let has_had = |known: &usize| self.lives[*next].has_had(&self.lives[*known]);
             !reached.contains(next) && reached.iter().any(has_had)
         }) {
             reached.push(next);

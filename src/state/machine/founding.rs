@@ -20,7 +20,7 @@ use crate::mvcc::{Store, compact};
 const HIGHEST_FIRST_REVISION: i64 = REVISION_LIMIT / 2;
 
 /// A restore skips this many revisions after the known ones, as etcd's guide recommends.
-const REVISION_MARGIN: i64 = 1_000_000_000;
+pub const REVISION_MARGIN: i64 = 1_000_000_000;
 
 /// It counts at least this many revisions for each millisecond since the start of 2026.
 const REVISIONS_PER_MS: i64 = 100;
