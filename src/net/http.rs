@@ -113,7 +113,7 @@ pub struct Settings {
 impl Settings {
     fn http2(&self, calls: Calls) -> http2::Builder<Calls> {
         let streams = match self.max_concurrent_streams {
-            u32::MAX => STREAMS,
+            0 | u32::MAX => STREAMS,
             limit => limit,
         };
 

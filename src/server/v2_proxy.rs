@@ -383,8 +383,10 @@ impl Proxy {
         may_have_arrived: &mut bool,
     ) -> io::Result<Response<Incoming>> {
         let connect = self.dialer.connect(to, false);
-        let stream = tokio::time::timeout(self.flags.proxy_dial_timeout, connect);
-        let stream = stream.await??;
+        let stream = match self.flags.proxy_dial_timeout {
+            Duration::ZERO => connect.await?,
+            timeout => tokio::time::timeout(timeout, connect).await??,
+        };
 
         *may_have_arrived = true;
         let answer = Dialer::send_on(stream, request);

@@ -66,6 +66,17 @@ fn hash_changes_with_the_data_and_not_with_a_restart() {
 
 /// The `sync` program waits for every disk of the machine, including slow or dead ones, so it must never be run.
 #[test]
+fn stream_limit_of_zero_allows_calls() {
+    let dir = TempDir::new("zero-streams");
+    let server = Server::start(dir.path(), &["--max-concurrent-streams=0"]);
+    block_on(eventually("two writes on one connection", async || {
+        let channel = server.channel();
+        let writes = async { put(&channel, "a", "1").await < put(&channel, "a", "2").await };
+        tokio::time::timeout(Duration::from_secs(5), writes).await == Ok(true)
+    }));
+}
+
+#[test]
 fn the_sync_program_is_never_run() {
     let dir = TempDir::new("disks");
     let (sync, ran) = (dir.path().join("sync"), dir.path().join("ran"));

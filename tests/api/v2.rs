@@ -101,7 +101,7 @@ fn v2_proxy_forwards_requests() {
     let own = dir.path().join("proxy");
     std::fs::create_dir_all(&own).expect("a directory");
     let cluster = format!("--initial-cluster=default={}", server.peer_url());
-    let mut proxy = Server::prepare(&own, &["--proxy=on", &cluster]);
+    let mut proxy = Server::prepare(&own, &["--proxy=on", "--proxy-dial-timeout=0", &cluster]);
     proxy.spawn();
     poll(&proxy, "GET /v2/config/local/proxy", &server.client_url());
     assert!(proxy.log().contains("successfully notified init daemon"));
