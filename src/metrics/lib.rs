@@ -270,6 +270,10 @@ table! {
     FORMAT_LEVEL: IntGauge = gauge("kv_format_level", "The highest format level of log entries that this member can apply");
     DISK_FREE: IntGauge = gauge("kv_disk_free_bytes", "Free space on the disk of the data or of the log, whichever has less");
     DATA_REPLACED: IntGauge = gauge("kv_damage_repaired_timestamp_seconds", "When damaged data was last replaced by that of the other members; 0 if no saved files show a repair");
+    REBUILT: IntGauge = gauge("kv_rebuilt_from_empty_directory", "1 if this process has found no data, although its member had run before");
+    START_WOULD_FAIL: IntGaugeVec = gauges("kv_next_start_fails", "1 if a start could not use this part of the member's files", &["part"]);
+    WATCHES_COMPACTED: IntCounter = counter("kv_watches_compacted_total", "Watches that were cancelled, because their revision is compacted");
+    SLOW_SYNC: IntGauge = gauge("kv_slow_sync_timestamp_seconds", "When a sync of the log last took over a second; 0 if none has");
     STALLED: IntGauge = gauge("kv_stalled", "1 if the log, a thread or the state machine has made no progress for several seconds");
     PEER_TOO_SLOW: IntGaugeVec = gauges("kv_peer_too_slow", "1 if a peer answers, but only after --election-timeout", &["To"]);
     QUOTA_RECOVERIES: IntCounterVec = counters("kv_quota_recoveries_total", "Actions that this member took to stay within its quota", &["action"]);

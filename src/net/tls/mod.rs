@@ -116,6 +116,18 @@ impl fmt::Display for Options {
 }
 
 impl Options {
+    /// Returns the paths of all files. Those that are not set are empty.
+    pub fn files(&self) -> [&str; 6] {
+        [
+            self.cert_source(),
+            &self.key,
+            &self.client_cert,
+            &self.client_key,
+            &self.trusted_ca,
+            &self.crl,
+        ]
+    }
+
     pub fn from_files(cert: &str, key: &str, trusted_ca: &str) -> Options {
         Options {
             cert: cert.into(),

@@ -214,7 +214,12 @@ impl Admission<'_> {
                 let wait = Some(self.wait_for_disk).filter(|_| files != Files::Damaged);
                 let joiner = Arc::new(Newcomer::joiner(&known, connect));
                 let _listener = port.listen(Some(joiner.clone()))?;
-                joiner.join(known, port, wait.unwrap_or_default()).await?
+                let listed = known.own;
+                let state = joiner.join(known, port, wait.unwrap_or_default()).await?;
+                if files == Files::Empty && state != InitialState::Existing(Some(listed)) {
+                    kv_metrics::REBUILT.set(1);
+                }
+                state
             }
         };
 
@@ -313,8 +318,11 @@ impl Admission<'_> {
             (Files::EmptyLog(admitted), _) if !newcomer.is_rejected(admitted).await => {
                 return Ok(Reply::Admitted(admitted));
             }
-            (Files::Empty, Some(former)) if !self.wait_for_disk.is_zero() => {
-                wait_for_disk(former.id, std::mem::take(&mut self.wait_for_disk)).await;
+            (Files::Empty, Some(former)) => {
+                kv_metrics::REBUILT.set(1);
+                if !self.wait_for_disk.is_zero() {
+                    wait_for_disk(former.id, std::mem::take(&mut self.wait_for_disk)).await;
+                }
             }
             _ => {}
         }

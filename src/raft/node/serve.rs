@@ -179,6 +179,7 @@ impl Node {
             reached: self.peers().active().iter().map(|(id, _)| *id).collect(),
             abstains: self.0.role.abstains.load(Ordering::Relaxed),
             disk_low: self.is_disk_low(),
+            lacks_space: self.lacks_space(),
             // A slow member reports it before it counts as stalled, so that a leader with the same delay stays.
             unfit: self.stalls().is_slow() || stalls::is_unfit(self),
         }

@@ -114,12 +114,11 @@ fn is_quorum_low(node: &Node) -> bool {
 }
 
 impl Node {
-    /// Returns true while writes to this member fail for lack of disk space. The leader decides that, so a follower
-    /// applies the leader's rule to the disks that its peers have reported.
+    /// Returns true while writes to this member fail for lack of disk space. Only the leader knows that: a follower may
+    /// remember the low disk of a stopped member, which the leader has never seen.
     pub fn rejects_writes_for_space(&self) -> bool {
         let leader = self.status().leader;
-        let is_quorum_low = self.0.space.is_quorum_low.load(Ordering::Relaxed);
-        leader != 0 && (is_quorum_low || self.has_low_disk(leader))
+        self.lacks_space() || self.peers().reports(leader, |pong| pong.lacks_space)
     }
 
     fn has_low_disk(&self, id: u64) -> bool {

@@ -1,5 +1,7 @@
 //! Defaults that depend on other flags.
 
+use std::net::UdpSocket;
+
 use kv_net::Url;
 
 use super::FlagValues;
@@ -48,6 +50,14 @@ pub(crate) fn use_default_host(typed: &mut FlagValues, host: Option<&str>) -> bo
         typed.initial_cluster = typed.own_entries(name);
     }
     used
+}
+
+/// Returns the source address of this machine's default route. No packet is sent.
+pub(crate) fn default_host() -> Option<String> {
+    let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
+    socket.connect("192.0.2.1:9").ok()?;
+    let address = socket.local_addr().ok()?.ip();
+    (!address.is_loopback() && !address.is_unspecified()).then(|| address.to_string())
 }
 
 #[cfg(test)]

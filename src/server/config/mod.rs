@@ -46,7 +46,7 @@ use kv_state::machine::command::Quota;
 
 pub(crate) use self::bootstrap::resolved;
 pub(crate) use self::check::{default_warnings, warnings};
-pub(crate) use self::defaults::{derive_defaults, use_default_host};
+pub(crate) use self::defaults::{default_host, derive_defaults, use_default_host};
 use self::gates::Gates;
 pub(crate) use self::host::is_secure_twin;
 pub(crate) use self::logging::{LogRefusal, logging};
@@ -70,7 +70,6 @@ pub struct Config {
     /// How to discover the initial members if `initial_cluster` does not list them.
     pub(crate) discovery: Option<Source>,
     pub(crate) existing: bool,
-    /// These two are false if the flag is set, but has acted at an earlier start: see `startup/force.rs`.
     pub(crate) force_new_cluster: bool,
     pub(crate) raise_revision: bool,
     /// The peer URLs of `--join`. A member that has any founds a cluster only with `--init`.

@@ -1,7 +1,6 @@
 //! Builds the validated configuration from flags and the environment, or from a file. Also sets up logging and the
 //! memory limit. No code changes the configuration after [`configure`] has returned it.
 
-use std::net::UdpSocket;
 use std::path::Path;
 
 use kv_base::{Fault, Reason};
@@ -66,6 +65,7 @@ pub(crate) fn configure(
             file.recover = typed.recover;
             file.recover_from = typed.recover_from;
             file.recover_strict |= typed.recover_strict;
+            file.config_file = path;
 
             // etcd ignores this flag beside a file, so an old service may still have it. `--raise-revision` is not etcd's.
             if voice == Voice::Own || typed.raise_revision {
@@ -141,7 +141,7 @@ fn from_file(path: &str) -> Result<FlagValues, ConfigError> {
 }
 
 fn use_default_host(typed: &mut FlagValues) {
-    let host = default_host();
+    let host = config::default_host();
     if config::use_default_host(typed, host.as_deref()) {
         info!(
             host = host.unwrap_or_default(),
@@ -189,12 +189,4 @@ fn note(note: Note) {
             "cannot set special environment variable"
         ),
     }
-}
-
-/// Returns the source address of this machine's default route. No packet is sent.
-fn default_host() -> Option<String> {
-    let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    socket.connect("192.0.2.1:9").ok()?;
-    let address = socket.local_addr().ok()?.ip();
-    (!address.is_loopback() && !address.is_unspecified()).then(|| address.to_string())
 }

@@ -25,7 +25,7 @@ use crate::hub::{Hub, HubTask};
 use crate::member::{Member, Security};
 use crate::startup::greeting::greet;
 use crate::tasks::compactor::ReclaimLimits;
-use crate::tasks::{compactor, corruption, leases, monitor, quorum, quota, version};
+use crate::tasks::{compactor, corruption, leases, monitor, next_start, quorum, quota, version};
 use crate::traces::Traces;
 
 /// At shutdown, how long peer connections may take to end.
@@ -104,6 +104,7 @@ impl Running {
         let corruption = corruption::run(member.clone(), stop.clone());
         let files = monitor::watch_files(stop.clone());
         let certificates = member.tls.clone().watch(stop.clone());
+        let next_start = next_start::watch(member.clone(), stop.clone());
         let quorum = quorum::watch(member.clone(), stop.clone());
         let quota = quota::run(member.clone(), stop.clone());
         let versions = version::run(member.clone(), stop.clone());
@@ -115,6 +116,7 @@ impl Running {
         self.background.spawn_graceful("compactor", compactor);
         self.background.spawn_graceful("corruption", corruption);
         self.background.spawn_graceful("files", files);
+        self.background.spawn_graceful("next start", next_start);
         self.background.spawn_graceful("quorum", quorum);
         self.background.spawn_graceful("quota", quota);
     }

@@ -611,6 +611,8 @@ impl Writer {
             self.counters.syncs += 1;
             metrics::WAL_FSYNC.observe(took.as_secs_f64());
             if took > WARN_SYNC {
+                let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+                metrics::SLOW_SYNC.set(now.as_secs() as i64);
                 tracing::warn!(
                     took = %text::format_duration(took),
                     "expected-duration" = %text::format_duration(WARN_SYNC),
