@@ -1,31 +1,19 @@
-//! The state of a cluster at one moment, as a client sees it.
+//! The state of a cluster at one moment, as a client sees it. Nothing here asks a server.
 
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use jiff::Timestamp;
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::{
-    AlarmMember, AlarmRequest, AuthStatusRequest, HashKvRequest, HashKvResponse, Member,
-    RangeRequest, StatusResponse,
-};
-use kv_base::disk_space;
-use kv_client::history::Keys;
-use kv_client::{Cause, Client, Config, Metrics};
+use kv_api::etcdserverpb::{AlarmMember, AlarmType, HashKvResponse, Member, StatusResponse};
+use kv_base::{LocalCause, disk_space};
+use kv_client::{Cause, Config, Metrics};
 use kv_cmdline::Failure;
-use kv_cmdline::complete::keys::keys;
 use kv_net::tls::Summary;
-use kv_net::{Address, Dialer, Target, Url, tls};
 
-use crate::survey::{
-    Depth, Known, REQUEST_TIMEOUT, SAMPLE_INTERVAL, Survey, timed_read, with_short_timeout,
-};
+use crate::text::{behind_proxy, list};
 
-/// Timeout for a hash request, for which the member reads all of its data.
-const HASH_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Part of each error with which a member reports damage.
-const DAMAGED: &str = "damaged data";
+/// The least time between two samples of the metrics. Comparing them separates current problems from past problems.
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a member has not hashed its data, and its message.
 #[derive(Debug)]
@@ -33,19 +21,6 @@ pub enum HashError {
     Damaged(String),
     Denied(String),
     Other(String),
-}
-
-impl From<&str> for HashError {
-    /// Recognises the member's message. A failed hash has no fixed text, so the catalogue of errors cannot identify it.
-    fn from(text: &str) -> HashError {
-        if text.contains(DAMAGED) {
-            HashError::Damaged(text.into())
-        } else if text.contains("permission denied") || text.contains("user ") {
-            HashError::Denied(text.into())
-        } else {
-            HashError::Other(text.into())
-        }
-    }
 }
 
 /// A known reason why a server does not answer.
@@ -76,6 +51,30 @@ impl Silence {
     }
 }
 
+/// What an earlier survey has found. Its members are asked too, so that a tool goes on if its endpoints die.
+#[derive(Clone, Debug, Default)]
+pub struct Known {
+    pub(crate) members: Vec<Member>,
+    /// The server that has answered last at a named endpoint.
+    pub(crate) identity: Option<Identity>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Identity {
+    pub(crate) cluster_id: u64,
+    pub(crate) member_id: u64,
+    pub(crate) incarnation: Option<String>,
+}
+
+/// The result of `kv archive status`, compared with the cluster.
+#[derive(Debug)]
+pub struct ArchiveState {
+    pub(crate) url: String,
+    pub(crate) summary: String,
+    pub(crate) problems: Vec<String>,
+    pub(crate) warnings: Vec<String>,
+}
+
 #[derive(Debug, Default)]
 pub struct Cluster {
     /// The member list of the server with the newest data.
@@ -100,6 +99,7 @@ pub struct Cluster {
     pub unsupported_certificates: Vec<(String, String)>,
     /// The client certificate of the user, if there is one.
     pub own_certificate: Option<String>,
+    pub archive: Option<ArchiveState>,
 }
 
 /// One endpoint and the state of its server.
@@ -129,8 +129,8 @@ pub struct MemberProbe {
     pub cause: Option<Cause>,
     /// The reason in `/health`, if the server is unhealthy. That page needs no login.
     pub unhealthy: Option<String>,
-    /// Why the server cannot commit, forward or receive entries, according to its `/health`.
-    pub blocked: Option<String>,
+    /// True if `/health` passes. That includes a linearizable read.
+    pub is_healthy: bool,
     /// The latency of a linearizable read at this server, or its error. `None` if it could not be tried.
     pub read: Option<Result<Duration, String>>,
     /// The alarms, if the server was asked for them and has answered.
@@ -139,8 +139,10 @@ pub struct MemberProbe {
     pub measured_at: Option<Instant>,
     /// The number that tells a cluster of kv from others with its ID.
     pub incarnation: Option<String>,
-    /// The server's previous sample of metrics, taken `SAMPLE_INTERVAL` before the current one.
+    /// The server's previous sample of metrics.
     pub before: Metrics,
+    /// How much longer than [`SAMPLE_INTERVAL`] the calls between the two samples have taken.
+    pub delay: Duration,
     /// How far the server's clock is ahead of ours, in seconds.
     pub clock: Option<i64>,
     /// The certificate at the endpoint. Only fetched from etcd, which has no metric for its expiry.
@@ -199,9 +201,9 @@ impl MemberProbe {
         self.is_silent() && self.silence.is_none() && !self.is_unseen()
     }
 
-    /// Returns true if the server's status says that writes fail for lack of disk space.
+    /// Returns true if the server says that writes fail for lack of disk space.
     pub fn lacks_disk_space(&self) -> bool {
-        self.status.as_ref().is_some_and(lacks_disk_space)
+        self.status.as_ref().is_some_and(lacks_disk_space) || self.reason("NOSPACE:").is_some()
     }
 
     /// Returns true if both servers have answered, and belong to different clusters.
@@ -264,45 +266,96 @@ impl MemberProbe {
         Some(self.metrics.by_label(metric, label).pop()?.0)
     }
 
+    /// Returns the member IDs in a label of a metric.
+    pub(crate) fn ids(&self, metric: &str, label: &str) -> Vec<u64> {
+        let series = self.metrics.by_label(metric, label).into_iter();
+        let set = series.filter(|(_, value)| *value > 0.0);
+        Vec::from_iter(set.flat_map(|(id, _)| u64::from_str_radix(&id, 16)))
+    }
+
+    /// Returns the alarms in the metrics. Unlike the list of alarms, they need neither a login nor a quorum.
+    pub(crate) fn measured_alarms(&self) -> Vec<AlarmMember> {
+        let labels = ["server_id", "alarm_type"];
+        let series = self
+            .metrics
+            .by_labels("etcd_debugging_server_alarms", labels);
+        let alarms = series.into_iter().filter_map(|([id, kind], value)| {
+            Some(AlarmMember {
+                member_id: u64::from_str_radix(&id, 16).ok()?,
+                alarm: AlarmType::from_str_name(&kind)
+                    .filter(|_| value > 0.0)?
+                    .into(),
+            })
+        });
+        alarms.collect()
+    }
+
+    /// Returns the rest of the reason in `/health`, if that begins with this code.
+    fn reason(&self, code: &str) -> Option<&str> {
+        Some(self.unhealthy.as_ref()?.strip_prefix(code)?.trim())
+    }
+
+    /// Returns why the server cannot commit, forward or receive entries.
+    pub(crate) fn blocked(&self) -> Option<&str> {
+        self.reason("BLOCKED:")
+    }
+
+    /// Returns what hangs in the server. `/health` names only its first problem, so the metric counts too.
+    pub(crate) fn stall(&self) -> Option<&str> {
+        let is_measured = self.metrics.get("kv_stalled") == Some(1.0);
+        let measured = is_measured.then_some("its log, a thread or its state machine hangs");
+        self.reason("STALLED:").or(measured)
+    }
+
+    /// Returns the error with which the server reports damaged data.
+    pub(crate) fn damage(&self) -> Option<&str> {
+        let is_damage =
+            |error: &&String| Cause::from_remote(error) == Some(Cause::Local(LocalCause::Damaged));
+        let mut errors = self.status.iter().flat_map(|status| &status.errors);
+        errors
+            .find(is_damage)
+            .map(String::as_str)
+            .or(self.reason("DAMAGED:"))
+    }
+
+    pub(crate) fn lacks_leader(&self) -> bool {
+        match &self.status {
+            Some(status) => status.leader == 0,
+            None => self.reason("RAFT NO LEADER").is_some(),
+        }
+    }
+
+    /// Returns true if a disk of the server is nearly full.
+    pub(crate) fn has_full_disk(&self) -> bool {
+        let free = self.metrics.get("kv_disk_free_bytes");
+        match &self.status {
+            Some(status) => status
+                .errors
+                .iter()
+                .any(|error| error == disk_space::WARNING),
+            None => {
+                self.lacks_disk_space()
+                    && free.is_some_and(|free| free < disk_space::LOW_BYTES as f64)
+            }
+        }
+    }
+
+    /// Returns the time since a Unix timestamp in the metrics, by the server's clock.
+    pub(crate) fn age_of(&self, metric: &str) -> Option<Duration> {
+        Some(age(
+            self.metrics.get(metric)? - self.clock.unwrap_or_default() as f64
+        ))
+    }
+
+    /// Returns the seconds between the two samples of the metrics.
+    pub(crate) fn interval(&self) -> f64 {
+        (SAMPLE_INTERVAL + self.delay).as_secs_f64()
+    }
+
     /// Returns the increase of a counter per second.
     pub fn rate(&self, name: &str) -> Option<f64> {
-        Some((self.metrics.get(name)? - self.before.get(name)?) / SAMPLE_INTERVAL.as_secs_f64())
+        Some((self.metrics.get(name)? - self.before.get(name)?) / self.interval())
     }
-}
-
-async fn connect(config: &Config) -> kv_client::Result<Client> {
-    Ok(Client::connect(with_short_timeout(config))
-        .await?
-        .as_probe())
-}
-
-async fn client_of(endpoint: &str, config: &Config) -> kv_client::Result<Client> {
-    connect(&config.only(endpoint)).await
-}
-
-/// Returns `config` with a token, so that its connections need not log in: each login costs the cluster a password hash
-/// and a log entry. Returns `config` unchanged if it has no user, or if the login fails.
-pub async fn logged_in(config: &Config) -> Config {
-    let client = connect(config).await.ok();
-    Config {
-        token: client
-            .and_then(|client| client.login_token())
-            .or(config.token.clone()),
-        ..config.clone()
-    }
-}
-
-/// Returns the error with which the member reports damaged data.
-pub(crate) fn damage(status: &StatusResponse) -> Option<&String> {
-    status.errors.iter().find(|error| error.contains(DAMAGED))
-}
-
-/// Returns true if a disk of the member is nearly full.
-pub(crate) fn has_full_disk(status: &StatusResponse) -> bool {
-    status
-        .errors
-        .iter()
-        .any(|error| error == disk_space::WARNING)
 }
 
 /// Returns true if writes to the member fail for a full disk, which may be that of another member.
@@ -314,11 +367,6 @@ pub fn lacks_disk_space(status: &StatusResponse) -> bool {
 }
 
 impl Cluster {
-    /// Fetches the status of every member. Finds the members through the endpoints in `config`.
-    pub async fn fetch_status(config: &Config) -> Cluster {
-        Survey::default().run(&with_short_timeout(config)).await
-    }
-
     /// Returns the servers that have sent their status, grouped by their clusters.
     pub(crate) fn clusters(&self) -> Vec<Vec<&MemberProbe>> {
         let mut clusters: Vec<Vec<&MemberProbe>> = Vec::new();
@@ -362,7 +410,7 @@ impl Cluster {
             });
             format!(
                 "cluster {number}, ID {id:x}: {}",
-                crate::rules::list(&Vec::from_iter(servers))
+                list(&Vec::from_iter(servers))
             )
         });
         Vec::from_iter(lines).join("\n")
@@ -398,7 +446,7 @@ impl Cluster {
     /// Fails if the members are hidden behind a proxy.
     pub fn require_members(&self) -> Result<(), Failure> {
         if self.is_behind_proxy() {
-            return Err(crate::behind_proxy(&self.proxy_endpoints()));
+            return Err(behind_proxy(&self.proxy_endpoints()));
         }
         Ok(())
     }
@@ -410,233 +458,9 @@ impl Cluster {
             .collect()
     }
 
-    /// Fetches status, metrics and alarms. This is cheap, so it can run every second. `known` comes from the
-    /// previous sample.
-    pub async fn sample(config: &Config, known: Option<&Known>) -> Cluster {
-        let survey = Survey {
-            depth: Depth::Metrics,
-            has_rates: true,
-            known,
-            ..Survey::default()
-        };
-        let mut cluster = survey.run(&with_short_timeout(config)).await;
-        let Some(client) = cluster.connect_to_cluster(config).await else {
-            return cluster;
-        };
-
-        // A gateway or a tunnel leads to only one member. A read then shows that the others are up.
-        let sees_minority = 2 * cluster.alive().count() <= cluster.members.len();
-        let read = async {
-            if !sees_minority {
-                return None;
-            }
-            timed_read(&client).await.ok().map(Ok)
-        };
-
-        let maintenance = client.maintenance();
-        let alarms;
-        (cluster.read, alarms) = tokio::join!(read, maintenance.alarm(AlarmRequest::default()));
-        cluster.alarms = alarms.unwrap_or_default().alarms;
-        cluster
-    }
-
-    /// Fetches status, metrics, alarms, auth status and the dominant key prefix, and tries a read at each member.
-    pub async fn inspect(config: &Config, known: Option<&Known>) -> Cluster {
-        let survey = Survey {
-            depth: Depth::Health,
-            has_rates: true,
-            known,
-            ..Survey::default()
-        };
-        let mut cluster = survey.run(&with_short_timeout(config)).await;
-
-        let nodes = || cluster.nodes.iter().chain(&cluster.proxies);
-        let reads = nodes().filter_map(|node| node.read.clone());
-        let untried = cluster.alive().map(|(node, _)| Err(node.problem.clone()));
-        cluster.read = reads.chain(untried).min_by_key(Result::is_err);
-        cluster.alarms = nodes()
-            .find_map(|node| node.alarms.clone())
-            .unwrap_or_default();
-
-        if let Some(client) = cluster.connect_to_cluster(config).await {
-            let auth = client.auth();
-            let (auth, heaviest) =
-                tokio::join!(auth.status(AuthStatusRequest {}), heaviest(&client));
-            cluster.auth_enabled = auth.ok().map(|auth| auth.enabled);
-            cluster.heaviest = heaviest.unwrap_or_default();
-        }
-        cluster
-    }
-
-    /// Connects to a server that follows a leader, for the calls that any member can answer.
-    async fn connect_to_cluster(&self, config: &Config) -> Option<Client> {
-        let nodes = self.nodes.iter().chain(&self.proxies).filter(|node| {
-            let status = node.status.as_ref();
-            status.is_some_and(|status| status.leader != 0 && !status.is_learner)
-        });
-        // A leader can still answer if the link to one of its followers is blocked.
-        let best =
-            nodes.min_by_key(|node| (node.distrust.is_some(), node.id() != self.leader()))?;
-        client_of(&best.endpoint, config).await.ok()
-    }
-
-    /// Fetches the members' data hashes and the certificates. This is slow, because each member reads all of its data.
-    pub async fn compare(&mut self, config: &Config) {
-        let hashes = async {
-            match self.comparable().count() {
-                0 | 1 => Vec::new(),
-                _ => self.hashes(config).await,
-            }
-        };
-
-        (
-            self.hashes,
-            self.peer_certificates,
-            self.unsupported_certificates,
-        ) = tokio::join!(
-            hashes,
-            self.peer_certificates(config),
-            self.find_unsupported_certificates(config)
-        );
-
-        let causes = self.nodes.iter().map(|node| self.find_cause(node, config));
-        let causes = join_all(causes).await;
-        for (node, cause) in self.nodes.iter_mut().zip(causes) {
-            if let Some(cause) = cause {
-                node.silence = Some(cause);
-                node.problem = cause.text().into();
-            }
-        }
-
-        self.own_certificate =
-            own_certificate(config).map(|(path, summary)| format!("{path}: {summary}"));
-    }
-
-    /// Returns why a server does not answer, if its process accepts connections. A member that starts serves its peer
-    /// URL long before its client URL.
-    async fn find_cause(&self, node: &MemberProbe, config: &Config) -> Option<Silence> {
-        if !node.is_unexplained() {
-            return None;
-        }
-
-        let plain = Target {
-            address: Address::read(&node.endpoint).1,
-            is_secure: false,
-        };
-        let connected = tokio::time::timeout(SAMPLE_INTERVAL, config.dialer.connect(&plain, false));
-        connected.await.ok()?.ok()?;
-
-        let from_peer = async {
-            // With TLS, the peer port would reject this client, and log that as a fault between the members.
-            let url = Url::parse(self.owner(node)?.peer_urls.first()?).ok();
-            let target = url.filter(|url| !url.is_secure())?.target();
-            let page = config
-                .dialer
-                .get(&target, "/members", SAMPLE_INTERVAL)
-                .await
-                .ok()?;
-            if page.status == http::StatusCode::SERVICE_UNAVAILABLE {
-                return Some(Silence::NoData);
-            }
-
-            let ours = self
-                .alive()
-                .find_map(|(_, status)| status.header)?
-                .cluster_id;
-            if *page.headers.get("x-etcd-cluster-id")? != format!("{ours:x}") {
-                return Some(Silence::OtherCluster);
-            }
-
-            let is_kv = page.headers.contains_key("x-kv-incarnation");
-            let is_other = |node: &MemberProbe| if is_kv { node.is_etcd() } else { node.is_kv() };
-            self.running()
-                .any(is_other)
-                .then_some(Silence::OtherProgram)
-        };
-
-        from_peer.await.or(Some(Silence::NotServing))
-    }
-
-    /// Returns the members that can hash their data. A learner rejects the request, and a blocked member times out.
-    fn comparable(&self) -> impl Iterator<Item = (&MemberProbe, &StatusResponse)> {
-        self.alive()
-            .filter(|(node, status)| !status.is_learner && node.blocked.is_none())
-    }
-
-    /// Hashes the data of each member at the newest revision that all of them have.
-    async fn hashes(&self, config: &Config) -> Vec<(u64, Result<HashKvResponse, HashError>)> {
-        let headers = self.comparable().filter_map(|(_, status)| status.header);
-        let revision = headers.map(|header| header.revision).min();
-        let request = HashKvRequest {
-            revision: revision.unwrap_or_default(),
-        };
-
-        let hash = async |node: &MemberProbe| {
-            let client = client_of(&node.endpoint, config).await?;
-            let maintenance = client.with_timeout(Some(HASH_TIMEOUT)).maintenance();
-            maintenance.hash_kv(request).await
-        };
-        let asked = self.comparable().map(async |(node, _)| {
-            let hash = hash(node).await;
-            let hash = hash.map_err(|error| HashError::from(error.to_string().as_str()));
-            (node.id().unwrap_or_default(), hash)
-        });
-        join_all(asked).await
-    }
-
-    /// Returns true if the member does not answer, or follows no leader.
-    fn is_cut_off(&self, member: &Member) -> bool {
-        let mut alive = self.alive();
-        let status = alive.find(|(node, _)| node.id() == Some(member.id));
-        status.map_or(!self.answers(member), |(_, status)| status.leader == 0)
-    }
-
-    /// Fetches the members' peer certificates, but only if a member is unreachable or has no leader. Needless fetches
-    /// would add warnings to the logs of etcd.
-    async fn peer_certificates(&self, config: &Config) -> Vec<(u64, Summary)> {
-        if !self.members.iter().any(|member| self.is_cut_off(member)) {
-            return Vec::new();
-        }
-
-        let inspected = self.members.iter().map(async |member| {
-            let url = Url::parse(member.peer_urls.first()?).ok()?;
-            let target = Some(url.target()).filter(|target| target.is_secure)?;
-            let inspected = config.dialer.inspect(&target);
-            let inspected = tokio::time::timeout(SAMPLE_INTERVAL, inspected).await;
-            Some((member.id, inspected.ok()?.ok()?))
-        });
-        join_all(inspected).await.into_iter().flatten().collect()
-    }
-
     /// Returns true if a member that answers runs kv.
     pub fn runs_kv(&self) -> bool {
         self.running().any(MemberProbe::is_kv)
-    }
-
-    /// Returns the peer certificates that kv rejects, and the user's certificate if kv rejects it. Of kv's members,
-    /// only those that are cut off are checked.
-    async fn find_unsupported_certificates(&self, config: &Config) -> Vec<(String, String)> {
-        let members = self.members.iter();
-        let members = members.filter(|member| !self.runs_kv() || self.is_cut_off(member));
-        let peers = members.map(async |member| {
-            let reason = peer_objection(&config.dialer, &member.peer_urls).await??;
-            let name = self.name(member.id);
-            Some((format!("the peer certificate of {name}"), reason))
-        });
-
-        // If kv has rejected the user's certificate, no member answers, and the rule `tls` reports it.
-        let own = own_certificate(config).filter(|_| self.alive().next().is_some());
-        let own = own.and_then(|(path, summary)| {
-            let reason = summary.objection?.text;
-            Some((format!("the client certificate {path}"), reason))
-        });
-
-        join_all(peers)
-            .await
-            .into_iter()
-            .flatten()
-            .chain(own)
-            .collect()
     }
 
     /// Returns the servers that answered, once per member.
@@ -684,9 +508,22 @@ impl Cluster {
         self.answers(member) || self.unseen().any(|node| self.owner(node) == Some(member))
     }
 
-    /// Returns the servers that have sent their status or their health.
+    /// Returns the servers that have said anything about themselves: their status, their health or their metrics.
     pub(crate) fn running(&self) -> impl Iterator<Item = &MemberProbe> {
-        self.alive().map(|(node, _)| node).chain(self.unhealthy())
+        let others = self.nodes.iter().filter(|node| {
+            let has_answered = node.unhealthy.is_some() || node.metrics.has_prefix("etcd_");
+            let is_repeated = self.owner(node).is_some_and(|owner| self.has_status(owner));
+            node.status.is_none() && has_answered && !is_repeated
+        });
+        self.alive().map(|(node, _)| node).chain(others)
+    }
+
+    /// Returns true if requests fail at any server that runs.
+    pub(crate) fn has_failures(&self) -> bool {
+        self.running().any(|node| {
+            let has_lost_writes = node.rate("etcd_server_proposals_failed_total") > Some(0.0);
+            node.unhealthy.is_some() || matches!(node.read, Some(Err(_))) || has_lost_writes
+        })
     }
 
     pub(crate) fn has_status(&self, member: &Member) -> bool {
@@ -768,11 +605,21 @@ impl Cluster {
     }
 
     /// Returns the leader according to the server with the highest term, or `None` if no server knows a leader.
+    /// Without a login, only the metrics show it.
     pub fn leader(&self) -> Option<u64> {
         let newest = self.alive().filter(|(_, status)| status.leader != 0);
         newest
             .max_by_key(|(_, status)| status.raft_term)
             .map(|(_, status)| status.leader)
+            .or_else(|| {
+                let leads = |node: &&MemberProbe| {
+                    node.status.is_none() && node.metrics.get("etcd_server_is_leader") == Some(1.0)
+                };
+                self.running()
+                    .find(leads)?
+                    .ids("etcd_server_id", "server_id")
+                    .pop()
+            })
     }
 
     /// Returns a member's display name: its name, or else its peer URLs or its ID.
@@ -803,99 +650,12 @@ impl Cluster {
     }
 }
 
-/// Returns why kv rejects the certificate at the first of the peer `urls` that has TLS, or `Some(None)` if nothing
-/// speaks against it. Returns `None` if the certificate cannot be fetched.
-pub async fn peer_objection(dialer: &Dialer, urls: &[String]) -> Option<Option<String>> {
-    let Some(url) = urls
-        .iter()
-        .flat_map(|url| Url::parse(url))
-        .find(Url::is_secure)
-    else {
-        return Some(None);
-    };
-
-    let target = url.target();
-    match tokio::time::timeout(REQUEST_TIMEOUT, dialer.inspect(&target))
-        .await
-        .ok()?
-    {
-        Ok(summary) => Some(summary.objection.map(|objection| objection.text)),
-        // rustls cannot finish a handshake with some certificates, even if it does not verify them.
-        Err(error) => tls::rejection(&error).map(Some),
-    }
-}
-
 /// Strips the scheme and trailing slashes from an endpoint.
 pub(crate) fn without_scheme(endpoint: &str) -> String {
     let rest = endpoint
         .split_once("://")
         .map_or(endpoint, |(_, rest)| rest);
     rest.trim_end_matches('/').to_string()
-}
-
-/// Returns the configured endpoints that serve the page of a proxy.
-pub async fn find_proxies(config: &Config) -> Vec<String> {
-    let checks = config.endpoints.iter().map(async |text| {
-        let is_proxy = config.only(text).endpoint(text).is_proxy().await;
-        is_proxy.then(|| text.clone())
-    });
-    join_all(checks).await.into_iter().flatten().collect()
-}
-
-/// Returns the path and a summary of the user's client certificate.
-pub(crate) fn own_certificate(config: &Config) -> Option<(String, Summary)> {
-    let (path, _) = config.dialer.certificate()?;
-    let summary = Summary::read(&path).ok()?;
-    Some((path, summary))
-}
-
-/// Minimum number of keys for counting them by prefix. With fewer keys, their distribution does not matter.
-const MIN_KEYS_TO_COUNT: i64 = 10_000;
-
-/// Maximum number of prefixes whose keys are counted per level.
-const MAX_PREFIXES_PER_LEVEL: usize = 30;
-
-/// Descends segment by segment to the longest prefix that holds at least half of all keys.
-async fn heaviest(client: &Client) -> kv_client::Result<Option<(String, i64, i64)>> {
-    let count = async |prefix: &str| {
-        let request = RangeRequest {
-            serializable: true,
-            ..Keys::prefix(prefix.as_bytes()).count_at(0)
-        };
-        client.kv().range(request).await.map(|answer| answer.count)
-    };
-
-    let all = count("").await?;
-    if all < MIN_KEYS_TO_COUNT {
-        return Ok(None);
-    }
-
-    let mut found = None;
-    loop {
-        let above = found
-            .as_ref()
-            .map_or("", |(prefix, ..): &(String, i64, i64)| &prefix[..]);
-        let mut below = Vec::new();
-        keys(above, client, &mut below).await?;
-        let prefixes = below.into_iter().map(|candidate| candidate.word);
-        let prefixes = prefixes
-            .filter(|word| word.ends_with('/'))
-            .take(MAX_PREFIXES_PER_LEVEL);
-
-        let mut next = None;
-        for prefix in prefixes {
-            let keys = count(&prefix).await?;
-            if keys >= all / 2 {
-                next = Some((prefix, keys, all));
-                break;
-            }
-        }
-
-        match next {
-            Some(next) => found = Some(next),
-            None => return Ok(found),
-        }
-    }
 }
 
 /// Returns the time elapsed since a Unix timestamp.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kv_api::error::ApiError::*;
 use kv_api::etcdserverpb::{
-    AuthRoleGetRequest, AuthUserGetRequest, AuthUserListRequest, StatusResponse,
+    AlarmType, AuthRoleGetRequest, AuthUserGetRequest, AuthUserListRequest, StatusResponse,
 };
 use kv_base::LocalCause;
 use kv_client::{Cause, Client, Config};
@@ -14,9 +14,10 @@ use kv_cmdline::terminal::escaped;
 use kv_cmdline::{Diagnostics, Failure, suggestion};
 use kv_text::quote_for_shell;
 
-use super::cluster::{Cluster, MemberProbe, has_full_disk, own_certificate};
-use crate::rules::list;
-use crate::size;
+use crate::cluster::{Cluster, MemberProbe};
+use crate::inspect::own_certificate;
+use crate::survey::{Depth, Survey, with_short_timeout};
+use crate::text::{list, size};
 
 /// The least timeout for a diagnostic request. It is short because it delays the error message.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -89,7 +90,13 @@ async fn ask(cause: Cause, config: &Config) -> Option<Diagnostics> {
         | Api(PeerURLExist | MemberNotFound | NotSupportedForLearner) => {
             Some(members(&Cluster::fetch_status(config).await))
         }
-        Api(NoSpace) => Some(space(&Cluster::fetch_status(config).await)),
+        Api(NoSpace) => {
+            let survey = Survey {
+                depth: Depth::Metrics,
+                ..Survey::default()
+            };
+            Some(space(&survey.run(&with_short_timeout(config)).await))
+        }
         Api(LeaseNotFound) => leases(&client.await.ok()?).await.ok(),
         Api(Compacted | FutureRev) => Some(revisions(config).await),
         Api(PermissionDenied) => permissions(&client.await.ok()?, config).await.ok(),
@@ -100,10 +107,10 @@ async fn ask(cause: Cause, config: &Config) -> Option<Diagnostics> {
 
 /// Reports each member's database size, and whether there is enough space again.
 fn space(cluster: &Cluster) -> Diagnostics {
-    let mut errors = cluster.alive().flat_map(|(_, status)| &status.errors);
-    let has_alarm = errors.any(|error| error.contains("alarm:NOSPACE"));
-    let full = cluster.alive().filter(|(_, status)| has_full_disk(status));
-    let full = Vec::from_iter(full.map(|(node, _)| cluster.name_of(node)));
+    let mut alarms = cluster.running().flat_map(MemberProbe::measured_alarms);
+    let has_alarm = alarms.any(|alarm| alarm.alarm() == AlarmType::Nospace);
+    let full = cluster.running().filter(|node| node.has_full_disk());
+    let full = Vec::from_iter(full.map(|node| cluster.name_of(node)));
     let is_disk_full = !full.is_empty() || cluster.running().any(MemberProbe::lacks_disk_space);
 
     // The advice for the quota would delete all history, although other files may fill the disk.

@@ -8,7 +8,7 @@ use kv_api::etcdserverpb::Member;
 use kv_client::Metrics;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, MemberProbe, age};
+use crate::cluster::{Cluster, MemberProbe};
 
 /// The time that a member gets after its start to connect. A dial that began before the start must time out first.
 const CONNECT_TIME: Duration = Duration::from_secs(5);
@@ -85,7 +85,8 @@ impl Cluster {
             |sample: &Metrics| value(sample, "etcd_network_active_peers", "Remote", to.id) > 0.0;
         let is_starting =
             has_just_started(node) || self.measured(to.id).is_some_and(has_just_started);
-        let should_be_up = self.answers(to) && !is_starting;
+        let runs = self.answers(to) || self.measured(to.id).is_some();
+        let should_be_up = runs && !is_starting;
 
         if is_active(&node.metrics) {
             link.state = State::Up;
@@ -117,9 +118,8 @@ fn value(sample: &Metrics, metric: &str, label: &str, id: u64) -> f64 {
 }
 
 fn has_just_started(node: &MemberProbe) -> bool {
-    let clock_ahead = node.clock.unwrap_or_default() as f64;
-    let start = node.metrics.get("process_start_time_seconds");
-    start.is_some_and(|start| age(start - clock_ahead) < CONNECT_TIME)
+    let age = node.age_of("process_start_time_seconds");
+    age.is_some_and(|age| age < CONNECT_TIME)
 }
 
 /// Returns the mean round trip between the two samples, or else since the start: etcd records one only every 30 s.

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::cluster::MemberProbe;
-use super::survey::SAMPLE_INTERVAL;
+use crate::cluster::MemberProbe;
 
 /// What one client has used with one priority.
 #[derive(Debug, Default)]
@@ -44,7 +43,7 @@ impl Load {
                 let before = BTreeMap::from_iter(node.before.by_labels(name, LABELS));
                 for (labels, now) in node.metrics.by_labels(name, LABELS) {
                     let more = (now - before.get(&labels).unwrap_or(&0.0)).max(0.0);
-                    sums.entry(labels).or_default().0[at] += more / SAMPLE_INTERVAL.as_secs_f64();
+                    sums.entry(labels).or_default().0[at] += more / node.interval();
                 }
             }
 

@@ -12,18 +12,14 @@ use jiff::Timestamp;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{AlarmRequest, Member, MemberListRequest, RangeRequest, StatusRequest};
 use kv_client::{Cause, Client, Config, Endpoint, Metrics, Problem, lists_proxies};
-use kv_net::{Address, Target, tls};
+use kv_net::{Address, Page, Target, tls};
 
-use crate::cluster::{Cluster, MemberProbe, Silence, without_scheme};
+use crate::cluster::{
+    Cluster, Identity, Known, MemberProbe, SAMPLE_INTERVAL, Silence, without_scheme,
+};
 
 /// Timeout for a web page, and for each request of the tools that do not wait for `--command-timeout`.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The time between two samples of the metrics. Comparing them separates current problems from past problems.
-pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The start of the reason in `/health` of a member that cannot commit, forward or receive entries.
-const BLOCKED: &str = "BLOCKED:";
 
 /// What each server is asked for. Each variant includes those before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,21 +55,6 @@ pub struct Survey<'a> {
     /// Whether to take a second sample of the metrics, for rates. That takes a second.
     pub has_rates: bool,
     pub known: Option<&'a Known>,
-}
-
-/// What an earlier survey has found. Its members are asked too, so that a tool goes on if its endpoints die.
-#[derive(Clone, Debug, Default)]
-pub struct Known {
-    members: Vec<Member>,
-    /// The server that has answered last at a named endpoint.
-    identity: Option<Identity>,
-}
-
-#[derive(Clone, Debug)]
-struct Identity {
-    cluster_id: u64,
-    member_id: u64,
-    incarnation: Option<String>,
 }
 
 impl Known {
@@ -275,17 +256,35 @@ impl Survey<'_> {
         let may_be_proxy = node.is_named && !node.is_proxy && !has_timed_out;
         let is_proxy = async { may_be_proxy && endpoint.is_proxy().await };
 
-        let checks = async {
-            if let Some(client) = &client {
-                node.try_calls(client, self.depth, &config).await;
-            }
-            if (self.depth == Depth::Health && client.is_some()) || node.is_unexplained() {
-                node.read_health(&endpoint, &config).await;
-            }
+        // `/health` and `/metrics` need neither a login nor a quorum.
+        let is_unexplained = node.is_unexplained();
+        let timeout = if is_unexplained {
+            page_timeout(&config)
+        } else {
+            REQUEST_TIMEOUT
+        };
+        let wants_metrics = self.depth >= Depth::Metrics;
+        let first_sample = async {
+            let page = wants_metrics.then(|| endpoint.http_get("/metrics", timeout))?;
+            Some((page.await.ok()?, Instant::now()))
+        };
 
-            // The metrics need no login.
-            if self.depth >= Depth::Metrics && (!node.is_silent() || node.is_unseen()) {
-                node.measure(&endpoint, self.has_rates).await;
+        let checks = async {
+            // The samples enclose the calls, so they show how long the disks have taken for them.
+            let calls = async {
+                if let Some(client) = &client {
+                    node.try_calls(client, self.depth, &config).await;
+                }
+                if self.depth == Depth::Health || is_unexplained {
+                    node.read_health(&endpoint, &config).await;
+                }
+            };
+            if let (Some((page, at)), ()) = tokio::join!(first_sample, calls) {
+                node.measure(&endpoint, &page, at, self.has_rates).await;
+                // It serves clients, so it is neither down nor starting. A slow quorum delays both a login and `/health`.
+                if page.status.is_success() && node.is_unexplained() {
+                    node.unhealthy = Some(node.problem.clone());
+                }
             }
         };
         let (is_proxy, ()) = tokio::join!(is_proxy, checks);
@@ -372,32 +371,39 @@ impl MemberProbe {
         let reason = page["reason"].as_str().unwrap_or_default();
         let reason = reason.replace(char::is_control, "?");
         if reason.is_empty() {
-            if self.is_unexplained() && page["health"] == "true" {
+            self.is_healthy = page["health"] == "true";
+            if self.is_unexplained() && self.is_healthy {
                 self.silence = Some(Silence::Healthy);
                 self.problem = format!("{}, although its /health passes", self.problem);
             }
             return None;
         }
 
-        self.blocked = reason
-            .strip_prefix(BLOCKED)
-            .map(|text| text.trim().to_string());
-        if self.status.is_none() {
+        if self.status.is_none() && !self.refuses() {
             self.problem = format!("its /health reports {reason}");
         }
         self.unhealthy = Some(reason);
         Some(())
     }
 
-    async fn measure(&mut self, endpoint: &Endpoint, has_rates: bool) {
-        if let Ok(page) = endpoint.http_get("/metrics", REQUEST_TIMEOUT).await {
-            self.metrics = Metrics::parse(&page.text());
-            let date = page.headers.get("date").and_then(|date| date.to_str().ok());
-            self.clock = date.and_then(ahead);
-        }
+    /// Records the metrics in the `first` page, which has arrived at `first_at`. For rates, fetches them again.
+    async fn measure(
+        &mut self,
+        endpoint: &Endpoint,
+        first: &Page,
+        first_at: Instant,
+        has_rates: bool,
+    ) {
+        self.metrics = Metrics::parse(&first.text());
+        let date = first
+            .headers
+            .get("date")
+            .and_then(|date| date.to_str().ok());
+        self.clock = date.and_then(|date| ahead(date, first_at));
 
         if has_rates {
-            tokio::time::sleep(SAMPLE_INTERVAL).await;
+            self.delay = first_at.elapsed().saturating_sub(SAMPLE_INTERVAL);
+            tokio::time::sleep(SAMPLE_INTERVAL.saturating_sub(first_at.elapsed())).await;
             let now = endpoint.metrics(REQUEST_TIMEOUT).await.unwrap_or_default();
             self.before = std::mem::replace(&mut self.metrics, now);
             if !self.is_kv() {
@@ -445,12 +451,12 @@ fn page_timeout(config: &Config) -> Duration {
     timeout.unwrap_or(REQUEST_TIMEOUT) / 2
 }
 
-/// Returns how many seconds the HTTP `Date` header is ahead of the local clock.
-fn ahead(date: &str) -> Option<i64> {
+/// Returns how many seconds the HTTP `Date` header was ahead of the local clock when it arrived.
+fn ahead(date: &str, arrived: Instant) -> Option<i64> {
     let theirs = jiff::fmt::rfc2822::DateTimeParser::new()
         .parse_timestamp(date)
         .ok()?;
-    Some(theirs.as_second() - Timestamp::now().as_second())
+    Some(theirs.as_second() - (Timestamp::now() - arrived.elapsed()).as_second())
 }
 
 /// Returns `config` with a short timeout, and without retries of refused connections.

@@ -34,18 +34,13 @@ impl Doctor {
         let mut cluster = Cluster::inspect(&config, None).await;
         bar.set_message("comparing their data");
         cluster.compare(&config).await;
+        if let Some(url) = &self.archive {
+            bar.set_message("comparing the archive");
+            cluster.compare_archive(url, &config).await;
+        }
         bar.finish_and_clear();
 
         let mut findings = kv_doctor::examine(&cluster);
-        if let Some(url) = &self.archive {
-            let _bar = progress::time(context.voice, "comparing the archive".into());
-            findings.push((
-                "archive",
-                kv_doctor::examine_archive(url, &cluster, &config).await,
-            ));
-            findings.sort_by_key(|(_, finding)| finding.level);
-        }
-
         let flags = kv_doctor::flags_for_repairs(&config, context.connection_flags()).await;
         kv_doctor::add_flags(&mut findings, &flags);
 

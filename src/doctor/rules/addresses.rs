@@ -9,8 +9,9 @@ use kv_net::Url;
 use kv_net::tls;
 use kv_text::quote_for_shell;
 
-use super::{Finding, Level, each, finding, list};
+use super::finding::{Finding, Level, each, finding};
 use crate::cluster::{Cluster, MemberProbe, Silence, without_scheme};
+use crate::text::list;
 
 /// The fix if a member did not get the user's password or token.
 pub(crate) const NAME_ALL_MEMBERS: &str = "Run kv doctor or kv console with all members in --endpoints. If the first one has TLS, all need TLS.";
@@ -26,8 +27,10 @@ fn reasons(cluster: &Cluster, nodes: &[&MemberProbe]) -> String {
     let mut reasons: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for node in nodes {
         let label = match cluster.owner(node) {
-            Some(owner) => format!("{} ({})", cluster.name(owner.id), node.endpoint),
-            None => node.endpoint.clone(),
+            Some(owner) if owner.name != node.endpoint => {
+                format!("{} ({})", cluster.name(owner.id), node.endpoint)
+            }
+            _ => node.endpoint.clone(),
         };
         reasons.entry(&node.problem).or_default().push(label);
     }
@@ -81,7 +84,10 @@ pub(crate) fn unreachable(cluster: &Cluster) -> Vec<Finding> {
             names if names.len() == cluster.nodes.len() => "No member answers".into(),
             names => format!("{} do not answer", list(names)),
         };
-        finding(Level::Broken, problem, reasons(cluster, &nodes), fix)
+        Finding {
+            guess: guess_about_silence(nodes[0]),
+            ..finding(Level::Broken, problem, reasons(cluster, &nodes), fix)
+        }
     };
     by_cause.into_values().map(report).collect()
 }
@@ -137,18 +143,27 @@ fn fix_of_silence(node: &MemberProbe) -> String {
                           it has are lost, so keep that directory."
             .into(),
         Some(Silence::NotServing | Silence::OtherProgram) => format!(
-            "A member that starts waits for a quorum, and for space on its disk. The other members must be able to dial \
-             its peer URL. If its log has \"no quorum\", and the others are lost for good, that line has its revision and \
-             the command that recovers the cluster.\n{LOG}"
+            "A member that starts waits for a quorum, and for space on its disk. Its cause cannot be seen from here.\n{LOG}"
         ),
-        None => format!(
-            "Check that its machine runs, and the network:  nc -vz {}\n{LOG}",
-            without_scheme(&node.endpoint).replacen(':', " ", 1)
-        ),
+        None => format!("Check that its machine runs.\n{LOG}"),
     }
 }
 
-/// Reports the members that answer only at `/health`. Other rules name a lost quorum or a blocked link as the cause.
+fn guess_about_silence(node: &MemberProbe) -> Option<String> {
+    match node.silence {
+        Some(Silence::NotServing) => Some(
+            "The other members must be able to dial its peer URL. If its log has \"no quorum\", and the others are lost \
+             for good, that line has its revision and the command that recovers the cluster.".into(),
+        ),
+        None if !node.is_unseen() => Some(format!(
+            "Check the network:  nc -vz {}",
+            without_scheme(&node.endpoint).replacen(':', " ", 1)
+        )),
+        _ => None,
+    }
+}
+
+/// Reports the members that answer only at `/health`, unless another rule reports the reason there.
 pub(crate) fn unhealthy(cluster: &Cluster) -> Vec<Finding> {
     let report = |node: &MemberProbe| {
         finding(
@@ -161,12 +176,21 @@ pub(crate) fn unhealthy(cluster: &Cluster) -> Vec<Finding> {
             "Fix the other problems in this list first. If there are none, read its log.",
         )
     };
-    let nodes = cluster.unhealthy().filter(|node| node.blocked.is_none());
+    let nodes = cluster.unhealthy().filter(|node| {
+        let is_explained = node.stall().or(node.blocked()).is_some() || node.lacks_leader();
+        !is_explained && !node.refuses()
+    });
     nodes.map(report).collect()
 }
 
 pub(crate) fn unknown_caller(cluster: &Cluster) -> Vec<Finding> {
-    let refusing: Vec<&MemberProbe> = silent(cluster).filter(|node| node.refuses()).collect();
+    let refusing = cluster.nodes.iter().filter(|node| {
+        let is_repeated = cluster
+            .owner(node)
+            .is_some_and(|owner| cluster.has_status(owner));
+        node.refuses() && !node.is_hidden && !is_repeated
+    });
+    let refusing = Vec::from_iter(refusing);
     if refusing.is_empty() {
         return Vec::new();
     }
@@ -281,25 +305,45 @@ pub(crate) fn wrong_address(cluster: &Cluster) -> Vec<Finding> {
     silent.map(report).collect()
 }
 
-/// Finds members that the others could not dial again. Only kv reports that.
+/// Returns the peer URLs of a member's flags, if the member list has none that it serves. Only kv reports that.
+pub(super) fn served_peer_urls(node: &MemberProbe) -> Option<String> {
+    node.label("kv_peer_url_mismatch", "urls")
+}
+
 pub(crate) fn wrong_peer_url(cluster: &Cluster) -> Vec<Finding> {
-    each(cluster, |node, _, name| {
-        let served = node.label("kv_peer_url_mismatch", "urls")?;
+    let links = cluster.links();
+    each(cluster, |node, name| {
+        let served = served_peer_urls(node)?;
         let member = cluster.member_of(node)?;
+        let is_cut_off = links
+            .iter()
+            .any(|link| link.to == member.id && link.is_broken());
+        let (level, consequence) = if is_cut_off || node.lacks_leader() {
+            (Level::Broken, "it is cut off")
+        } else {
+            (Level::Risk, "it is cut off when a connection ends")
+        };
+
+        let listed = match &member.peer_urls[..] {
+            [] => "another".into(),
+            urls => urls.join(","),
+        };
+        let correction = if cluster.running().all(MemberProbe::lacks_leader) {
+            "Correcting the list needs a quorum, so let it listen at the listed URL for now, with --listen-peer-urls. \
+             If that is impossible:  docs/guides/members.md#recover-from-a-lost-quorum".into()
+        } else {
+            let urls = quote_for_shell(&served);
+            format!(
+                "Otherwise correct the list:\nkv member update {:x} --peer-urls={urls}",
+                member.id
+            )
+        };
         Some(finding(
-            Level::Risk,
+            level,
+            format!("The others cannot dial {name} at its peer URL, so {consequence}"),
+            format!("the member list has {listed}, but its flags give {served}"),
             format!(
-                "The others cannot dial {name} at its peer URL, so it is cut off when a connection ends"
-            ),
-            format!(
-                "the member list has {}, but its flags give {served}",
-                member.peer_urls.join(",")
-            ),
-            format!(
-                "If it is moving to that address or to TLS, restart it with the new flags. Otherwise correct the list:\n\
-                 kv member update {:x} --peer-urls={}",
-                member.id,
-                quote_for_shell(&served)
+                "If it is moving to that address or to TLS, restart it with the new flags. {correction}"
             ),
         ))
     })
@@ -315,7 +359,7 @@ pub(crate) fn local_address(cluster: &Cluster) -> Vec<Finding> {
     let (local, other): (Vec<&Member>, Vec<&Member>) = cluster
         .members
         .iter()
-        .filter(|member| !member.client_urls.is_empty())
+        .filter(|member| !member.client_urls.is_empty() && !member.peer_urls.is_empty())
         .partition(|member| member.client_urls.iter().all(|url| is_local(url)));
     if other.is_empty() {
         return Vec::new();
@@ -413,11 +457,11 @@ pub(crate) fn open_peer_port(cluster: &Cluster) -> Vec<Finding> {
 
 pub(crate) fn certificate(cluster: &Cluster) -> Vec<Finding> {
     const CERTIFICATE_DAYS: f64 = 30.0;
-    each(cluster, |node, _, name| {
+    each(cluster, |node, name| {
         let (file, days) = node.certificate_days()?;
         let (level, what) = match days {
             ..0.0 => (Level::Broken, "has expired".to_string()),
-            ..1.0 => (Level::Broken, "expires today".to_string()),
+            ..1.0 => (Level::Risk, "expires today".to_string()),
             _ => (Level::Risk, format!("expires in {days:.0} days")),
         };
 
@@ -455,7 +499,7 @@ pub(crate) fn client_certificate(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub(crate) fn key_rotation(cluster: &Cluster) -> Vec<Finding> {
-    each(cluster, |node, _, name| {
+    each(cluster, |node, name| {
         let generations = node.label("kv_cluster_key", "generations")?;
         generations.contains(',').then(|| finding(
             Level::Risk,
@@ -468,7 +512,7 @@ pub(crate) fn key_rotation(cluster: &Cluster) -> Vec<Finding> {
 
 /// Finds members with a cluster key that still listen without TLS. They advertise only https, so they look closed.
 pub(crate) fn unfinished_tls(cluster: &Cluster) -> Vec<Finding> {
-    each(cluster, |node, _, name| {
+    each(cluster, |node, name| {
         node.label("kv_cluster_key", "generations")?;
         let ports = Vec::from_iter(node.metrics.by_label("kv_tls_requires_certificate", "port"));
         let is_open = !ports.is_empty() && ports.iter().all(|(_, required)| *required == 0.0);
@@ -498,7 +542,7 @@ pub(crate) fn shared_ca(cluster: &Cluster) -> Vec<Finding> {
 
 pub(crate) fn clock(cluster: &Cluster) -> Vec<Finding> {
     const CLOCK_SECONDS: i64 = 3;
-    each(cluster, |node, _, name| {
+    each(cluster, |node, name| {
         let ahead = node.clock.filter(|ahead| ahead.abs() >= CLOCK_SECONDS)?;
         let way = if ahead > 0 { "ahead of" } else { "behind" };
         Some(finding(

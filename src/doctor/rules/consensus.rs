@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use kv_text::{format_duration, quote_for_shell};
 
-use super::{Finding, Level, each, finding, list, rounded_duration};
+use super::finding::{Finding, Level, each, each_status, finding};
 use crate::cluster::{Cluster, Silence, age};
+use crate::text::{list, rounded_duration};
 
 const FIX_OTHERS: &str = "Fix the other problems in this list first.";
 
@@ -22,8 +23,7 @@ fn quorum(cluster: &Cluster) -> (usize, usize, usize) {
 
 /// Returns the names of the servers that report in `/health` that they have no leader.
 fn leaderless(cluster: &Cluster) -> Vec<String> {
-    let nodes = cluster.unhealthy();
-    let nodes = nodes.filter(|node| node.unhealthy.as_deref() == Some("RAFT NO LEADER"));
+    let nodes = cluster.unhealthy().filter(|node| node.lacks_leader());
     nodes.map(|node| cluster.name_of(node)).collect()
 }
 
@@ -40,7 +40,7 @@ enum Quorum {
 /// recovery beside members that accept writes.
 fn judge_quorum(cluster: &Cluster) -> Quorum {
     // A successful linearizable read proves a quorum, even if this client cannot reach a majority itself.
-    if matches!(cluster.read, Some(Ok(_))) {
+    if matches!(cluster.read, Some(Ok(_))) || cluster.nodes.iter().any(|node| node.is_healthy) {
         return Quorum::Likely;
     }
 
@@ -55,7 +55,7 @@ fn judge_quorum(cluster: &Cluster) -> Quorum {
 }
 
 /// With passwords, even the member list needs a quorum, for the login. A member without a leader may be the only one
-/// that is cut off, so its metrics must show that too few others remain.
+/// that is cut off, so its metrics must show that too many of the others are down.
 fn judge_without_member_list(cluster: &Cluster) -> Quorum {
     let leaderless = leaderless(cluster).len();
     let down = cluster
@@ -70,9 +70,9 @@ fn judge_without_member_list(cluster: &Cluster) -> Quorum {
         .max()
         .unwrap_or(cluster.nodes.len());
 
-    match all.saturating_sub(leaderless + down.count()) {
+    match all.saturating_sub(down.count()) {
         _ if leaderless == 0 => Quorum::Likely,
-        others if others > all / 2 => Quorum::Unknown,
+        remaining if remaining > all / 2 => Quorum::Unknown,
         _ => Quorum::Lost,
     }
 }
@@ -108,7 +108,23 @@ pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
         return Vec::new();
     }
 
+    // A member that has restarted without a quorum serves no clients, so neither its cause nor its revision is known here.
+    let waiting = cluster.nodes.iter();
+    let waiting = waiting.filter(|node| node.silence == Some(Silence::NotServing));
+    let waiting = Vec::from_iter(waiting.map(|node| cluster.name_of(node)));
     let (alive, all, needed) = quorum(cluster);
+    if all > 0 && alive + waiting.len() >= needed {
+        return vec![finding(
+            Level::Broken,
+            "No quorum, although a majority runs. The cause cannot be seen from here",
+            format!(
+                "connections are accepted, but no clients are served at {}",
+                list(&waiting)
+            ),
+            "Find the last error of their logs here:  docs/guides/members.md#if-a-member-does-not-start",
+        )];
+    }
+
     let down = cluster.voters().filter(|member| !cluster.may_run(member));
     let down: Vec<String> = down.map(|member| cluster.name(member.id)).collect();
     let (problem, evidence) = match all {
@@ -124,8 +140,7 @@ pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
         ),
     };
 
-    let mut fix =
-        "Start the members that are down, or repair the network. That loses no write.".to_string();
+    let mut guess = "If they run, repair the network.".to_string();
     let voters = cluster
         .running()
         .filter(|node| !node.status.as_ref().is_some_and(|status| status.is_learner));
@@ -139,10 +154,6 @@ pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
             "Stop it, and copy its data directory. Disable all other members. Then start it once with --force-new-cluster."
         };
 
-        // A member that has restarted without a quorum serves no clients, so its revision is unknown here.
-        let waiting = cluster.nodes.iter();
-        let waiting = waiting.filter(|node| node.silence == Some(Silence::NotServing));
-        let waiting = Vec::from_iter(waiting.map(|node| cluster.name_of(node)));
         let choice = match &waiting[..] {
             [] => format!("{name}, which is at revision {revision}"),
             waiting => format!(
@@ -151,15 +162,16 @@ pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
                 list(waiting)
             ),
         };
-        fix += &format!(
+        guess += &format!(
             "\nOnly if they are lost for good, continue with {choice}. The writes that it \
              has not received are lost. {steps}\n\
              Restore a backup only if no member is left: that loses all writes since the backup."
         );
     }
 
-    fix += "\nAll steps:  docs/guides/members.md#recover-from-a-lost-quorum";
-    vec![finding(Level::Broken, problem, evidence, fix)]
+    guess += "\nAll steps:  docs/guides/members.md#recover-from-a-lost-quorum";
+    let fix = "Start the members that are down. That loses no write.";
+    vec![finding(Level::Broken, problem, evidence, fix).with_guess(guess)]
 }
 
 pub(crate) fn no_redundancy(cluster: &Cluster) -> Vec<Finding> {
@@ -186,15 +198,14 @@ pub(crate) fn no_leader(cluster: &Cluster) -> Vec<Finding> {
     if judge_quorum(cluster) == Quorum::Lost {
         return Vec::new();
     }
-    each(cluster, |_, status, name| {
-        (status.leader == 0).then(|| {
-            finding(
-                Level::Broken,
-                format!("{name} has no leader"),
-                format!("its status names none, in raft term {}", status.raft_term),
-                "Check that the members reach each other at their peer addresses:  kv member list -w table",
-            )
-        })
+    each(cluster, |node, name| {
+        let evidence = match &node.status {
+            Some(status) => format!("its status names none, in raft term {}", status.raft_term),
+            None => "its /health reports that".into(),
+        };
+        let guess = "Check that the members reach each other at their peer addresses:  kv member list -w table";
+        let found = finding(Level::Broken, format!("{name} has no leader"), evidence, "");
+        node.lacks_leader().then(|| found.with_guess(guess))
     })
 }
 
@@ -267,9 +278,9 @@ pub(crate) fn reads_fail(cluster: &Cluster) -> Vec<Finding> {
         return Vec::new();
     }
 
-    each(cluster, |node, status, name| {
+    each_status(cluster, |node, status, name| {
         let error = node.read.as_ref()?.as_ref().err()?;
-        let is_reported = status.leader == 0 || node.blocked.is_some();
+        let is_reported = status.leader == 0 || node.stall().or(node.blocked()).is_some();
         (!is_reported).then(|| {
             finding(
                 Level::Broken,
@@ -300,7 +311,7 @@ pub(crate) fn slow_agreement(cluster: &Cluster) -> Vec<Finding> {
 
 pub(crate) fn elections(cluster: &Cluster) -> Vec<Finding> {
     const CHANGES_PER_HOUR: f64 = 3.0;
-    each(cluster, |node, _, name| {
+    each(cluster, |node, name| {
         let changes = node.metrics.get("etcd_server_leader_changes_seen_total")?;
         let up = age(node.metrics.get("process_start_time_seconds")?);
         let hours = (up.as_secs_f64() / 3600.0).max(1.0);
@@ -323,13 +334,13 @@ pub(crate) fn elections(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub(crate) fn proposals_fail(cluster: &Cluster) -> Vec<Finding> {
-    each(cluster, |node, _, name| {
+    each(cluster, |node, name| {
         let failing = node.rate("etcd_server_proposals_failed_total")?;
         (failing > 0.0).then(|| {
             finding(
                 Level::Broken,
                 format!("Writes at {name} fail"),
-                format!("{failing} failed in the last second"),
+                format!("{failing:.1} fail each second"),
                 FIX_OTHERS,
             )
         })

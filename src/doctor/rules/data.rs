@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use kv_api::etcdserverpb::{AlarmType, HashKvResponse};
 use kv_api::fence::{Fence, Stage};
-use kv_text::human_size;
+use kv_client::Metrics;
+use kv_text::{human_size, quote_for_shell};
 
 use super::addresses::NAME_ALL_MEMBERS;
-use super::{Finding, Level, each, finding, list, rounded_duration};
-use crate::cluster::{Cluster, HashError, MemberProbe, age, damage, has_full_disk};
+use super::finding::{Finding, Level, each, each_status, finding};
+use crate::cluster::{Cluster, HashError, MemberProbe, age};
+use crate::text::{list, rounded_duration};
 
 /// Returns the names of the members that have raised the alarm `kind`.
 fn alarm(cluster: &Cluster, kind: AlarmType) -> Vec<String> {
@@ -75,9 +77,11 @@ fn forecast(cluster: &Cluster) -> String {
         .iter()
         .filter(|alarm| alarm.alarm() == AlarmType::Nospace);
     let times = alarms.map(|alarm| {
-        let node = cluster
-            .running()
-            .find(|node| node.id() == Some(alarm.member_id))?;
+        let node = cluster.running().find(|node| {
+            cluster
+                .member_of(node)
+                .is_some_and(|own| own.id == alarm.member_id)
+        })?;
         u64::try_from(node.metrics.get("kv_quota_recovery_seconds")? as i64).ok()
     });
 
@@ -112,19 +116,19 @@ pub(crate) fn corrupt(cluster: &Cluster) -> Vec<Finding> {
 
 /// Finds members that have damaged records, or whose damaged data was replaced within the last day.
 pub(crate) fn damaged(cluster: &Cluster) -> Vec<Finding> {
-    each(cluster, |node, status, name| {
+    each(cluster, |node, name| {
         // The hash reads all data, so it can find damage that the earlier status lacks.
         let from_hash = cluster.hashes.iter().find_map(|(id, hash)| match hash {
-            Err(HashError::Damaged(error)) if Some(*id) == node.id() => Some(error),
+            Err(HashError::Damaged(error)) if Some(*id) == node.id() => Some(&error[..]),
             _ => None,
         });
-        if let Some(error) = damage(status).or(from_hash) {
+        if let Some(error) = node.damage().or(from_hash) {
             let problem = format!("{name} has damaged data");
             let fix = "Follow this guide:  docs/guides/damage.md";
             return Some(finding(Level::Broken, problem, error, fix));
         }
 
-        let since = age(node.metrics.get("kv_damage_repaired_timestamp_seconds")?);
+        let since = node.age_of("kv_damage_repaired_timestamp_seconds")?;
         (since < Duration::from_secs(24 * 3600)).then(|| {
             finding(
                 Level::Risk,
@@ -262,7 +266,7 @@ pub(crate) fn not_compared(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub(crate) fn nearly_full(cluster: &Cluster) -> Vec<Finding> {
-    each(cluster, |_, status, name| {
+    each_status(cluster, |_, status, name| {
         let used = status.db_size_in_use.max(0);
         let quota = status.db_size_quota;
         let near = quota > 0 && used > quota / 5 * 4;
@@ -313,7 +317,7 @@ pub(crate) fn quotas_differ(cluster: &Cluster) -> Vec<Finding> {
 
 /// Finds members that have compacted, defragmented or cleared an alarm by themselves since they started.
 pub(crate) fn quota_recovery(cluster: &Cluster) -> Vec<Finding> {
-    each(cluster, |node, _, name| {
+    each(cluster, |node, name| {
         let actions = node.metrics.by_label("kv_quota_recoveries_total", "action");
         let taken = actions.iter().filter(|(_, count)| *count > 0.0);
         let taken: Vec<String> = taken
@@ -334,7 +338,7 @@ pub(crate) fn quota_recovery(cluster: &Cluster) -> Vec<Finding> {
 
 pub(crate) fn unused_space(cluster: &Cluster) -> Vec<Finding> {
     const UNUSED_BYTES: i64 = 100 << 20;
-    each(cluster, |node, status, name| {
+    each_status(cluster, |node, status, name| {
         let unused = status.db_size - status.db_size_in_use;
         let much = unused > UNUSED_BYTES && unused > status.db_size / 2;
         much.then(|| {
@@ -344,10 +348,7 @@ pub(crate) fn unused_space(cluster: &Cluster) -> Vec<Finding> {
                 Level::Note,
                 format!("The database of {name} has much unused space"),
                 format!("{} of {}", human_size(unused), human_size(all)),
-                format!(
-                    "kv defrag --endpoints={}",
-                    kv_text::quote_for_shell(&node.endpoint)
-                ),
+                format!("kv defrag --endpoints={}", quote_for_shell(&node.endpoint)),
             )
         })
     })
@@ -356,7 +357,7 @@ pub(crate) fn unused_space(cluster: &Cluster) -> Vec<Finding> {
 pub(crate) fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
     const REVISIONS_KEPT: i64 = 100_000;
     const LONGEST_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-    each(cluster, |node, status, _| {
+    each_status(cluster, |node, status, _| {
         let revision = status.header.unwrap_or_default().revision;
         let last = node.metrics.get("etcd_debugging_mvcc_db_compaction_last");
         let compacted = node.metrics.get("etcd_debugging_mvcc_compact_revision")?;
@@ -400,7 +401,7 @@ pub(crate) fn disk_full(cluster: &Cluster) -> Vec<Finding> {
     let report = |node: &MemberProbe| {
         let name = cluster.name_of(node);
         let free = node.metrics.get("kv_disk_free_bytes")?;
-        let is_full = node.status.as_ref().is_some_and(has_full_disk);
+        let is_full = node.has_full_disk();
         let level = if is_full { Level::Broken } else { Level::Risk };
         let consequence = if is_full && node.lacks_disk_space() {
             ", and writes fail"
@@ -419,6 +420,61 @@ pub(crate) fn disk_full(cluster: &Cluster) -> Vec<Finding> {
         })
     };
     cluster.running().filter_map(report).collect()
+}
+
+/// Finds clients that keep asking for old revisions. A single such error is normal, and its client reads again.
+pub(crate) fn compacted(cluster: &Cluster) -> Vec<Finding> {
+    let failed_reads = |sample: &Metrics| {
+        let calls = sample.by_labels("grpc_server_handled_total", ["grpc_method", "grpc_code"]);
+        let failed = calls
+            .iter()
+            .filter(|(labels, _)| *labels == ["Range", "OutOfRange"]);
+        failed.map(|(_, count)| count).sum::<f64>()
+    };
+
+    each(cluster, |node, name| {
+        let oldest = node.metrics.get("etcd_debugging_mvcc_compact_revision")?;
+        let reads = (failed_reads(&node.metrics) - failed_reads(&node.before)) / node.interval();
+        let watches = node.rate("kv_watches_compacted_total").unwrap_or_default();
+        (oldest > 0.0 && reads + watches > 0.0).then(|| {
+            finding(
+                Level::Risk,
+                format!("Clients of {name} ask for revisions that are compacted, or that do not exist yet"),
+                format!("{reads:.1} reads and {watches:.1} watches fail each second; the oldest revision is {oldest}"),
+                "Such a client must read its keys again, and watch from the revision of that read. Restart it if it does not.\n\
+                 To keep more history, raise --auto-compaction-retention.",
+            )
+        })
+    })
+}
+
+pub(crate) fn archive(cluster: &Cluster) -> Vec<Finding> {
+    let Some(archive) = &cluster.archive else {
+        return Vec::new();
+    };
+
+    let (level, problem) = match (&archive.problems[..], &archive.warnings[..]) {
+        ([], []) => (Level::Note, "The archive is up to date."),
+        ([], _) => (
+            Level::Risk,
+            "The archive has earlier data that the cluster may lack.",
+        ),
+        _ => (
+            Level::Risk,
+            "A restore from the archive may fail, or lose writes.",
+        ),
+    };
+    let lines = archive
+        .problems
+        .iter()
+        .chain([&archive.summary])
+        .chain(&archive.warnings);
+    let lines = Vec::from_iter(lines.map(String::as_str).filter(|line| !line.is_empty()));
+    let fix = format!(
+        "To see what can be restored:  kv archive status {}",
+        quote_for_shell(&archive.url)
+    );
+    vec![finding(level, problem, lines.join("\n"), fix)]
 }
 
 pub(crate) fn heavy_prefix(cluster: &Cluster) -> Vec<Finding> {

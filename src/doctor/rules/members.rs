@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use kv_api::etcdserverpb::Member;
 
-use super::{Finding, Level, finding, list, rounded_duration};
+use super::finding::{Finding, Level, each, finding};
 use crate::cluster::{Cluster, MemberProbe, Silence, age};
+use crate::text::{list, rounded_duration};
 
 /// Finds a move between etcd and kv that has stopped halfway. The links between the two programs then look broken.
 pub(crate) fn mixed_programs(cluster: &Cluster) -> Vec<Finding> {
@@ -100,6 +101,37 @@ pub(crate) fn force_flag(cluster: &Cluster) -> Vec<Finding> {
         )
     };
     forced.map(|node| report(cluster.name_of(node))).collect()
+}
+
+pub(crate) fn next_start(cluster: &Cluster) -> Vec<Finding> {
+    each(cluster, |node, name| {
+        let parts = node.metrics.by_label("kv_next_start_fails", "part");
+        let (part, _) = parts.into_iter().find(|(_, is_broken)| *is_broken > 0.0)?;
+        Some(finding(
+            Level::Risk,
+            format!("The next start of {name} would fail, because it cannot use its {part}"),
+            "it has read them again; its log has the error, in the line \"the next start of this member would fail\"",
+            "Put back or correct the files, and restart no member before this finding is gone.",
+        ))
+    })
+}
+
+/// Finds members that have lost their data. That is a risk for a day: the disk may only not be mounted.
+pub(crate) fn rebuilt(cluster: &Cluster) -> Vec<Finding> {
+    each(cluster, |node, name| {
+        let since = node.age_of("process_start_time_seconds")?;
+        let is_recent = since < Duration::from_secs(24 * 3600);
+        (node.metrics.get("kv_rebuilt_from_empty_directory") == Some(1.0)).then(|| {
+            finding(
+                if is_recent { Level::Risk } else { Level::Note },
+                format!("{name} has found its data directory empty, and has rebuilt itself from the other members"),
+                format!("it has started {} ago, and has got a new ID", rounded_duration(since)),
+                "If you have replaced its disk, all is well. Otherwise check that its volume is mounted:  findmnt -T DATA_DIR\n\
+                 If it is not, stop the member, mount the volume, and start it. It then gets all data again. Do that for one \
+                 member at a time, and before any reboot.",
+            )
+        })
+    })
 }
 
 pub(crate) fn same_name(cluster: &Cluster) -> Vec<Finding> {

@@ -1,103 +1,83 @@
-//! The rules of `doctor`: one function per condition, which returns the problem, its evidence and a fix.
+//! Runs the rules of `doctor`, and ranks their findings. A rule is a plain function of the [`Cluster`].
 //!
-//! [`RULES`] lists all of them. An operator reads the texts during an incident, so they are short: the problem is one
-//! sentence, the evidence is numbers and names, and the fix is commands.
+//! An operator reads the texts during an incident, so they are short: the problem is one sentence, the evidence is numbers
+//! and names, and the fix is commands.
+//!
+//! Many causes look alike from outside. With two hanging disks, the leader cannot commit, as with two broken links. So
+//! what a member says about itself comes first, and advice about the network or a recovery is only a [guess](Finding::guess).
 
 mod addresses;
 mod consensus;
 mod data;
+mod finding;
 mod members;
 mod network;
 mod performance;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
-
-use kv_api::etcdserverpb::StatusResponse;
 use kv_cmdline::suggestion;
 use serde_json::{Value, json};
 
-use super::cluster::{Cluster, MemberProbe};
-use super::links::Link;
+pub use self::finding::{Finding, Level};
+use crate::cluster::{Cluster, MemberProbe};
+use crate::links::Link;
 
-/// How urgent a finding is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
-    /// Requests fail now.
-    Broken,
-    /// Requests will fail after the next fault, or when a limit is reached.
-    Risk,
-    /// No immediate action is needed.
-    Note,
-}
+/// A rule, with its name in the JSON output.
+type Rule = (&'static str, fn(&Cluster) -> Vec<Finding>);
 
-impl Level {
-    pub fn name(self) -> &'static str {
-        match self {
-            Level::Broken => "broken",
-            Level::Risk => "risk",
-            Level::Note => "note",
-        }
-    }
-}
-
-/// One problem that `doctor` has found. Its evidence and its fix may each have several lines.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
-    pub level: Level,
-    pub problem: String,
-    pub evidence: String,
-    pub fix: String,
-}
-
-fn finding(
-    level: Level,
-    problem: impl Into<String>,
-    evidence: impl Into<String>,
-    fix: impl Into<String>,
-) -> Finding {
-    Finding {
-        level,
-        problem: problem.into(),
-        evidence: evidence.into(),
-        fix: fix.into(),
-    }
-}
-
-type Rule = fn(&Cluster) -> Vec<Finding>;
-
-/// Every rule, with its name in the JSON output. Findings of equal urgency appear in this order, so causes are listed
-/// before their consequences.
-pub(crate) const RULES: &[(&str, Rule)] = &[
+/// The other rules assume one cluster of one program. Here, their advice could delete the only copy of some writes.
+const EXCLUSIVE: &[Rule] = &[
     ("clusters-differ", consensus::clusters_differ),
     ("mixed-programs", members::mixed_programs),
-    ("proxy", addresses::proxy),
-    ("tls", addresses::tls),
-    ("unknown-caller", addresses::unknown_caller),
+];
+
+/// Causes that a member reports, or that its certificate or its data shows.
+const CAUSES: &[Rule] = &[
+    ("stalled", performance::stalled),
+    ("certificate", addresses::certificate),
     ("peer-certificates", addresses::peer_certificates),
     (
         "unsupported-certificate",
         addresses::unsupported_certificate,
     ),
-    ("no-quorum", consensus::no_quorum),
-    ("quorum-unknown", consensus::quorum_unknown),
     ("disk-full", data::disk_full),
-    ("unreachable", addresses::unreachable),
-    ("not-a-member", addresses::not_a_member),
-    ("broken-link", network::broken_link),
-    ("blocked", network::blocked),
-    ("unhealthy", addresses::unhealthy),
     ("data-differs", data::data_differs),
     ("corrupt", data::corrupt),
     ("damaged", data::damaged),
     ("migration", data::migration),
     ("no-space", data::no_space),
     ("memory-full", performance::memory_full),
+    ("wrong-peer-url", addresses::wrong_peer_url),
+    ("slow-log", performance::slow_log),
+    ("slow-storage", performance::slow_storage),
+    ("slow-apply", performance::slow_apply),
+    ("client-rejected", performance::client_rejected),
+    ("compacted", data::compacted),
+    ("next-start", members::next_start),
+    ("force-flag", members::force_flag),
+    ("rebuilt", members::rebuilt),
+];
+
+/// All other rules. What the doctor cannot reach or see comes before the links, and those before their consequences.
+const OTHERS: &[Rule] = &[
+    ("proxy", addresses::proxy),
+    ("tls", addresses::tls),
+    ("no-quorum", consensus::no_quorum),
+    ("unreachable", addresses::unreachable),
+    ("not-a-member", addresses::not_a_member),
+    ("broken-link", network::broken_link),
+    ("blocked", network::blocked),
+    ("unknown-caller", addresses::unknown_caller),
+    ("quorum-unknown", consensus::quorum_unknown),
     ("no-leader", consensus::no_leader),
-    ("leaders-differ", consensus::leaders_differ),
+    ("unhealthy", addresses::unhealthy),
     ("no-agreement", consensus::no_agreement),
     ("reads-fail", consensus::reads_fail),
+    ("proposals-fail", consensus::proposals_fail),
+    ("slow-network", performance::slow_network),
+    ("noisy-client", performance::noisy_client),
+    ("leaders-differ", consensus::leaders_differ),
     ("slow-agreement", consensus::slow_agreement),
     ("not-compared", data::not_compared),
     ("nearly-full", data::nearly_full),
@@ -108,30 +88,20 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
     ("single-member", members::single_member),
     ("even-members", members::even_members),
     ("never-started", members::never_started),
-    ("force-flag", members::force_flag),
     ("same-name", members::same_name),
     ("learner", members::learner),
-    ("client-rejected", performance::client_rejected),
-    ("noisy-client", performance::noisy_client),
     ("lagging", performance::lagging),
-    ("slow-apply", performance::slow_apply),
     ("versions-differ", members::versions_differ),
     ("downgrade", members::downgrade),
     ("clock", addresses::clock),
-    ("certificate", addresses::certificate),
     ("client-certificate", addresses::client_certificate),
     ("key-rotation", addresses::key_rotation),
     ("unfinished-tls", addresses::unfinished_tls),
     ("shared-ca", addresses::shared_ca),
     ("wrong-address", addresses::wrong_address),
-    ("wrong-peer-url", addresses::wrong_peer_url),
     ("local-address", addresses::local_address),
-    ("slow-log", performance::slow_log),
-    ("slow-storage", performance::slow_storage),
-    ("slow-network", performance::slow_network),
     ("elections", consensus::elections),
     ("proposals-wait", performance::proposals_wait),
-    ("proposals-fail", consensus::proposals_fail),
     ("watchers-behind", performance::watchers_behind),
     ("lease-storm", performance::lease_storm),
     ("never-compacted", data::never_compacted),
@@ -144,23 +114,75 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
     ("young", members::recent_restarts),
 ];
 
-/// All findings, the most urgent first.
+/// The archive is judged in any case: it may be what is left.
+const ARCHIVE: &[Rule] = &[("archive", data::archive)];
+
+/// All findings, the most urgent first. Those of equal urgency have the order of their rules.
 pub fn examine(cluster: &Cluster) -> Vec<(&'static str, Finding)> {
-    let found = RULES.iter().flat_map(|(name, rule)| {
+    let mut found = run(EXCLUSIVE, cluster);
+    found.truncate(1);
+    if found.is_empty() {
+        found = run(CAUSES, cluster);
+        let has_cause = found.iter().any(|(_, cause)| cause.level == Level::Broken);
+        found.extend(run(OTHERS, cluster));
+        for (_, finding) in &mut found {
+            settle_guess(finding, has_cause);
+        }
+    }
+    if cluster.is_behind_proxy() {
+        found.retain(|(name, _)| ["proxy", "clusters-differ"].contains(name));
+    }
+    found.extend(run(ARCHIVE, cluster));
+
+    if let Some(endpoints) = working_endpoints(cluster) {
+        let flag = suggestion::flag("endpoints", &endpoints);
+        for (_, finding) in &mut found {
+            finding.fix = suggestion::with_flags(&finding.fix, &flag);
+        }
+    }
+    found.sort_by_key(|(_, finding)| finding.level);
+    found
+}
+
+fn run(rules: &[Rule], cluster: &Cluster) -> Vec<(&'static str, Finding)> {
+    let found = rules.iter().flat_map(|(name, rule)| {
         let findings = rule(cluster).into_iter();
         findings.map(move |finding| (*name, finding))
     });
-    let mut found: Vec<_> = found.collect();
+    found.collect()
+}
 
-    // The other rules assume one cluster of one program. Their advice could delete the only copy of some writes.
-    if let Some(("clusters-differ" | "mixed-programs", _)) = found.first() {
-        found.truncate(1);
-    } else if cluster.is_behind_proxy() {
-        found.retain(|(name, _)| *name == "proxy");
+fn settle_guess(finding: &mut Finding, has_cause: bool) {
+    let advice = match finding.guess.take() {
+        None => return,
+        Some(_) if has_cause => {
+            "Fix the first problem in this list, which can cause this one. Then check again.".into()
+        }
+        Some(guess) => {
+            format!("No member that answers names a cause, so the following is a guess.\n{guess}")
+        }
+    };
+    finding.fix = format!("{}\n{advice}", finding.fix).trim_start().into();
+}
+
+/// Returns the members that can carry out a suggested command, if one of the user's endpoints cannot.
+fn working_endpoints(cluster: &Cluster) -> Option<String> {
+    let works = |node: &&MemberProbe| {
+        let status = node.status.as_ref();
+        let is_voter = status.is_some_and(|status| status.leader != 0 && !status.is_learner);
+        let is_stuck = node.stall().or(node.blocked()).is_some();
+        is_voter
+            && !is_stuck
+            && node.distrust.is_none()
+            && addresses::served_peer_urls(node).is_none()
+    };
+    let mut named = cluster.nodes.iter().filter(|node| node.is_named);
+    if cluster.is_split() || named.all(|node| works(&node)) {
+        return None;
     }
 
-    found.sort_by_key(|(_, finding)| finding.level);
-    found
+    let working = cluster.nodes.iter().filter(works);
+    Some(Vec::from_iter(working.map(|node| &node.endpoint[..])).join(","))
 }
 
 /// Adds the connection flags to the commands in the findings. Without them, a fix could change another cluster.
@@ -189,41 +211,4 @@ pub fn to_json(cluster: &Cluster, findings: &[(&str, Finding)]) -> Value {
         report["links"] = links.iter().map(|link| link.to_json(cluster)).collect();
     }
     report
-}
-
-/// Runs `test` for each member that answered, and collects the findings.
-fn each(
-    cluster: &Cluster,
-    test: impl Fn(&MemberProbe, &StatusResponse, String) -> Option<Finding>,
-) -> Vec<Finding> {
-    let alive = cluster.alive();
-    alive
-        .filter_map(|(node, status)| test(node, status, cluster.name_of(node)))
-        .collect()
-}
-
-/// Joins names as in `m1, m2 and m3`.
-pub(crate) fn list<T: AsRef<str>>(names: &[T]) -> String {
-    join(names, "and")
-}
-
-/// Joins names with commas, and the last one with `conjunction`.
-fn join<T: AsRef<str>>(names: &[T], conjunction: &str) -> String {
-    let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
-    match names.split_last() {
-        Some((last, [])) => last.to_string(),
-        Some((last, others)) => format!("{} {conjunction} {last}", others.join(", ")),
-        None => String::new(),
-    }
-}
-
-/// Formats a duration in one unit: seconds, minutes, hours or days.
-fn rounded_duration(time: Duration) -> String {
-    let seconds = time.as_secs();
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7200 => format!("{} min", seconds / 60),
-        7200..172_800 => format!("{} h", seconds / 3600),
-        _ => format!("{} days", seconds / 86_400),
-    }
 }

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 
 use kv_text::quote_for_shell;
 
-use super::{Finding, Level, finding, join, list};
+use super::finding::{Finding, Level, finding};
 use crate::cluster::{Cluster, MemberProbe, without_scheme};
 use crate::links::{Link, State};
+use crate::text::{join, list};
 
 const GUIDE: &str = "All steps:  docs/guides/outage.md#a-link-is-broken";
 
@@ -30,23 +31,18 @@ pub(crate) fn broken_link(cluster: &Cluster) -> Vec<Finding> {
                 network.faults()
             ),
             "their responses take longer than --election-timeout; the log of each member has the round trip",
-            "Relieve the network, or raise --election-timeout on all members to ten times the longest round trip.",
-        )];
+            "",
+        ).with_guess("Relieve the network, or raise --election-timeout on all members to ten times the longest round trip.")];
     }
 
     let problem = format!("{}; {consequence}", network.faults());
-    vec![finding(
-        level,
-        problem,
-        network.evidence(),
-        fix(cluster, first),
-    )]
+    vec![finding(level, problem, network.evidence(), "").with_guess(fix(cluster, first))]
 }
 
 /// Reports the members that cannot commit, forward or receive entries, according to their `/health`.
 pub(crate) fn blocked(cluster: &Cluster) -> Vec<Finding> {
     let report = |node: &MemberProbe| {
-        let reason = node.blocked.as_ref()?;
+        let reason = node.blocked()?;
         let is_leader = node.id().is_some() && node.id() == cluster.leader();
         let new_leader = if is_leader {
             "If a member was just removed, restart this leader or move the leadership, and then repeat the removal.\n"
@@ -61,10 +57,10 @@ pub(crate) fn blocked(cluster: &Cluster) -> Vec<Finding> {
                 cluster.name_of(node)
             ),
             format!("its /health reports: {}", with_names(cluster, reason)),
-            format!(
+            "",
+        ).with_guess(format!(
                 "Repair the link between these members. If only small packets pass, check the MTU.\n{new_leader}{GUIDE}"
-            ),
-        ))
+            )))
     };
     cluster.running().filter_map(report).collect()
 }

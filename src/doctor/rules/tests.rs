@@ -1,11 +1,12 @@
 //! Tests each rule on a cluster that is otherwise healthy.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{
-    AlarmMember, AlarmType, DowngradeInfo, HashKvResponse, Member, ResponseHeader,
+    AlarmMember, AlarmType, DowngradeInfo, HashKvResponse, Member, ResponseHeader, StatusResponse,
 };
 use kv_api::fence::Stage;
 use kv_base::disk_space;
@@ -13,7 +14,7 @@ use kv_client::Metrics;
 use kv_net::tls::{Cause, Summary};
 
 use super::*;
-use crate::cluster::{HashError, Silence};
+use crate::cluster::{ArchiveState, HashError, Silence};
 
 /// Three healthy members. `m1` is the leader.
 fn healthy() -> Cluster {
@@ -241,7 +242,7 @@ fn broken_link_shows_each_direction_with_its_round_trip() {
     let mut cluster = healthy();
     break_links(&mut cluster, KV, "2>3");
 
-    let finding = &network::broken_link(&cluster)[0];
+    let (_, finding) = &examine(&cluster)[0];
     let evidence = "m1 reaches m2 (2.0 ms) and m3 (3.0 ms)\n\
                     m2 reaches m1 (1.0 ms), but not m3\n\
                     m3 reaches m1 (1.0 ms) and m2 (2.0 ms)";
@@ -265,7 +266,7 @@ fn broken_link_shows_each_direction_with_its_round_trip() {
 #[test]
 fn blocked_member_is_reported_with_the_name_of_its_peer() {
     let mut cluster = healthy();
-    cluster.nodes[2].blocked = Some("no entries from 1, for 12 s".into());
+    cluster.nodes[2].unhealthy = Some("BLOCKED:no entries from 1, for 12 s".into());
 
     let evidence = &network::blocked(&cluster)[0].evidence;
     assert_eq!(
@@ -393,6 +394,7 @@ fn each_rule_detects_its_condition() {
         (&["unreachable", "no-redundancy"], |c| {
             break_links(c, KV, "1>3 2>3");
             silence(c, 2);
+            c.nodes[2].metrics = Metrics::default();
         }),
         (&["even-members"], |c| {
             break_links(c, KV, "1-3 2-3");
@@ -428,12 +430,11 @@ fn each_rule_detects_its_condition() {
         }),
         (&["blocked"], |c| {
             fail_read(c, 2);
-            c.nodes[2].blocked = Some("no entries".into());
+            c.nodes[2].unhealthy = Some("BLOCKED:no entries".into());
         }),
         (&["blocked"], |c| {
             silence(c, 2);
             c.nodes[2].unhealthy = Some("BLOCKED:no entries".into());
-            c.nodes[2].blocked = Some("no entries".into());
         }),
         (&["no-leader"], |c| status(c, 2).leader = 0),
         (&["leaders-differ"], |c| status(c, 2).leader = 3),
@@ -493,7 +494,7 @@ fn each_rule_detects_its_condition() {
             lose_sight(c, |node| node.silence = Some(Silence::Healthy));
         }),
         // The login fails at the only endpoint, which may be the only member without a leader.
-        (&["unhealthy", "quorum-unknown"], |c| {
+        (&["no-leader", "quorum-unknown"], |c| {
             *c = Cluster::default();
             c.nodes.push(MemberProbe::default());
             c.nodes[0].unhealthy = Some("RAFT NO LEADER".into());
@@ -531,7 +532,10 @@ fn each_rule_detects_its_condition() {
         // Only one member has compacted so far, so the hashes are not comparable.
         (&[], |c| c.hashes = vec![(1, hash(5, 9)), (2, hash(6, 10))]),
         (&["not-compared"], |c| {
-            c.hashes = vec![(1, hash(5, 9)), (2, Err("too slow".into()))];
+            c.hashes = vec![
+                (1, hash(5, 9)),
+                (2, Err(HashError::Other("too slow".into()))),
+            ];
         }),
         (&["nearly-full"], |c| {
             status(c, 0).db_size_in_use = 1900 << 20;
@@ -593,6 +597,33 @@ fn each_rule_detects_its_condition() {
                 "",
                 &format!("kv_cluster_key{{generations=\"2\"}} 1\n{open}"),
             );
+        }),
+        (&["stalled"], |c| show(c, "", "kv_stalled 1\n")),
+        (&["next-start"], |c| {
+            show(c, "", "kv_next_start_fails{part=\"TLS files\"} 1\n")
+        }),
+        (&["rebuilt"], |c| {
+            show(
+                c,
+                "",
+                "kv_rebuilt_from_empty_directory 1\nprocess_start_time_seconds 1\n",
+            )
+        }),
+        (&["compacted"], |c| {
+            let failed = |n| {
+                format!(
+                    "etcd_debugging_mvcc_compact_revision 499999\nkv_watches_compacted_total {n}\n"
+                )
+            };
+            show(c, &failed(3), &failed(4));
+        }),
+        (&["archive"], |c| {
+            c.archive = Some(ArchiveState {
+                url: "backups".into(),
+                summary: String::new(),
+                problems: vec!["the archiver has stopped".into()],
+                warnings: Vec::new(),
+            });
         }),
         (&["force-flag"], |c| show(c, "", "kv_force_new_cluster 1\n")),
         (&["shared-ca"], |c| show(c, "", "kv_tls_shared_ca 1\n")),
@@ -707,7 +738,10 @@ fn each_rule_detects_its_condition() {
         .iter()
         .flat_map(|(names, _)| names.iter().copied())
         .collect();
-    let all = RULES.iter().map(|(name, _)| *name);
+    let all = [EXCLUSIVE, CAUSES, OTHERS, ARCHIVE]
+        .into_iter()
+        .flatten()
+        .map(|(name, _)| *name);
     let missing: Vec<&str> = all.filter(|name| !covered.contains(name)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
@@ -715,7 +749,10 @@ fn each_rule_detects_its_condition() {
 #[test]
 fn member_that_did_not_get_the_password_must_be_named() {
     let mut cluster = healthy();
-    cluster.hashes = vec![(1, hash(5, 9)), (2, Err("permission denied".into()))];
+    cluster.hashes = vec![
+        (1, hash(5, 9)),
+        (2, Err(HashError::Denied("permission denied".into()))),
+    ];
     for (distrust, advice) in [(None, "--user=root"), (Some("no TLS"), "--endpoints")] {
         cluster.nodes[1].distrust = distrust;
         let findings = data::not_compared(&cluster);
