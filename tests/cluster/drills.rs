@@ -263,6 +263,16 @@ drills! {
         remedy: "rm 10.0.0.?/data/other",
         keeps: "before",
     },
+    health_passes_once_writes_succeed_beside_a_full_disk: Drill {
+        fault: "for n in 1 2; do mkdir 10.0.0.$n/data; mount -t tmpfs -o size=96m none 10.0.0.$n/data; done; cluster $join
+            for n in 1 2; do fallocate -l $(($(df --output=avail -B1 10.0.0.$n/data | tail -1) - 8000000)) 10.0.0.$n/data/other; done
+            await shows any 'writes fail' curl 10.0.0.1:2379/health; crash 2 3; start 3; write 1 meanwhile
+            await sh -c '! curl 10.0.0.1:2379/health | grep \"writes fail\"'",
+        health: 1,
+        doctor: "The disk of m1 is nearly full",
+        remedy: "rm 10.0.0.?/data/other; start 2",
+        keeps: "before meanwhile",
+    },
     quota_is_reached: Drill {
         fault: "cluster $join --quota-backend-bytes=4000000 --quota-recovery=false
             until kv alarm list | grep NOSPACE; do head -c 200000 /dev/urandom | kv put large || true; done",

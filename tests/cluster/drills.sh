@@ -9,6 +9,7 @@ founders=--initial-cluster=m1=http://10.0.0.1:2380,m2=http://10.0.0.2:2380,m3=ht
 join=--join=10.0.0.1,10.0.0.2,10.0.0.3
 
 fail() {
+    tail -n 5 ./?.log
     echo "FAILED: $*"
     exit 1
 }
@@ -37,8 +38,11 @@ is_stopped() { [[ -z $(ip netns pids "10.0.0.$1") ]]; }
 
 crash() {
     for n; do
-        ip netns pids "10.0.0.$n" | xargs -r kill -9
-        await is_stopped "$n"
+        for pid in $(ip netns pids "10.0.0.$n"); do
+            kill -9 "$pid" || true
+            # It leaves the machine's list while its last threads still hold its ports.
+            await test ! -e "/proc/$pid"
+        done
     done
 }
 

@@ -1,5 +1,6 @@
 //! Clusters of real members: replication, membership, discovery, and moves from and to etcd.
 
+mod diagnoses;
 mod discovery;
 mod drills;
 mod etcd_export;

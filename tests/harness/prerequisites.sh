@@ -7,7 +7,7 @@ PATH=$PATH:/usr/sbin:/sbin
 missing=
 # Each entry is a program and its Debian package.
 for entry in curl:curl fish:fish fusermount3:fuse3 groff:groff-base ip:iproute2 openssl:openssl ps:procps \
-    script:bsdutils unshare:util-linux zsh:zsh; do
+    script:bsdutils strace:strace unshare:util-linux zsh:zsh; do
     command -v "${entry%:*}" >/dev/null || missing="$missing ${entry#*:}"
 done
 if [ "${1:-}" = --packages ]; then
