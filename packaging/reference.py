@@ -19,8 +19,8 @@ FLAGS = """\
 
 These are the flags of `kv server` and `etcd`. [Commands](commands.md) has the flags of the other programs.
 
-A flag can also be set in the environment: `--data-dir` is `ETCD_DATA_DIR`. It is an error to set both. `--host` and `--port` have no
-variable.
+A flag can also be set in the environment: `--data-dir` is `ETCD_DATA_DIR`. It is an error to set both, except for `kv server` at a
+terminal, where the flag wins. `--host` and `--port` have no variable.
 
 In a `--config-file`, most keys are the names of the flags without the dashes. As in etcd, the TLS settings are in the sections
 `client-transport-security` and `peer-transport-security`.

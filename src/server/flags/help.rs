@@ -47,7 +47,7 @@ Common flags (all: kv server --help):
   --join HOSTS                      Form a cluster with these machines
   --init                            Create the cluster of --join once, and exit
   --cluster-key-file FILE           Require TLS, with a key from kv cert init
-  --auto-compaction-retention TIME  Discard older history (default: keep all)
+  --auto-compaction-retention TIME  Discard older history (default: off)
   --quota-backend-bytes BYTES       Limit the database (default 2 GiB)
   --memory-limit SIZE               Limit the memory, such as 2GiB
   --log-level LEVEL                 Log from debug, info, warn or error upwards

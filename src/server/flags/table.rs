@@ -100,7 +100,7 @@ flags! {
     name: String = "name", Text, "default", Full, MEMBER, "Name of this member. --initial-cluster must contain it.";
     data_dir: String = "data-dir", Text, "", Full, MEMBER, "Data directory. If empty: <name>.etcd.";
     wal_dir: String = "wal-dir", Text, "", Full, MEMBER, "Directory of the write-ahead log. If empty: inside the data directory.";
-    snapshot_count: u64 = "snapshot-count", Uint, "10000", Full, MEMBER, "Number of applied log entries between two snapshots.";
+    snapshot_count: u64 = "snapshot-count", Uint, "10000", Full, MEMBER, "Number of applied log entries between two snapshots. Large entries cause a snapshot earlier.";
     catchup_entries: u64 = "snapshot-catchup-entries", Uint, "5000", Full, MEMBER, "Number of log entries to keep after a snapshot, for followers that are behind.";
     heartbeat: Duration = "heartbeat-interval", Uint, "100", Full, MEMBER, "Time between two heartbeats of the leader, in milliseconds.";
     election: Duration = "election-timeout", Uint, "1000", Full, MEMBER, "Time without a heartbeat after which a follower starts an election, in milliseconds.";
@@ -119,23 +119,23 @@ flags! {
     backend_batch_limit: i64 = "backend-batch-limit", Int, "0", Inert, MEMBER, "No effect: only --backend-batch-interval applies.";
     max_txn_ops: usize = "max-txn-ops", Uint, "128", Full, MEMBER, "Maximum number of operations in a transaction.";
     max_request_bytes: usize = "max-request-bytes", Uint, "1572864", Full, MEMBER, "Maximum size of a request, in bytes.";
-    max_concurrent_streams: u32 = "max-concurrent-streams", Uint32, "4294967295", Full, MEMBER, "Maximum number of open streams on one client connection.";
+    max_concurrent_streams: u32 = "max-concurrent-streams", Uint32, "4294967295", Full, MEMBER, "Maximum number of open streams on one client connection. 0 and the default value mean 16384.";
     grpc_keepalive_min_time: Duration = "grpc-keepalive-min-time", Duration, "5s", Inert, MEMBER, "No effect: clients may send keepalive pings as often as they like.";
     keepalive_interval: Duration = "grpc-keepalive-interval", Duration, "2h0m0s", Full, MEMBER, "Idle time after which the server pings a client. 0 disables pings.";
-    keepalive_timeout: Duration = "grpc-keepalive-timeout", Duration, "20s", Full, MEMBER, "Time to wait for the reply to a ping before closing the connection. 0 means no timeout.";
+    keepalive_timeout: Duration = "grpc-keepalive-timeout", Duration, "20s", Full, MEMBER, "Time to wait for the reply to a ping before closing the connection. 0 disables pings.";
     reuse_port: bool = "socket-reuse-port", Bool, "false", Full, MEMBER, "Set SO_REUSEPORT on listening sockets.";
-    socket_reuse_address: bool = "socket-reuse-address", Bool, "false", Full, MEMBER, "Set SO_REUSEADDR on listening sockets.";
+    socket_reuse_address: bool = "socket-reuse-address", Bool, "false", Inert, MEMBER, "No effect: kv always sets SO_REUSEADDR.";
     enable_gateway: bool = "enable-grpc-gateway", Bool, "true", Full, MEMBER, "Serve the JSON API under /v3/.";
     enable_v2: bool = "enable-v2", Bool, "true", Full, MEMBER, "Serve the etcd v2 API under /v2/. If not set: like --enable-grpc-gateway.";
     raft_read_timeout: Duration = "raft-read-timeout", Duration, "5s", Inert, MEMBER, "No effect: --heartbeat-interval and --election-timeout determine when a peer connection times out.";
     raft_write_timeout: Duration = "raft-write-timeout", Duration, "5s", Inert, MEMBER, "No effect: see --raft-read-timeout.";
     feature_gates: Vec<String> = "feature-gates", Gates, "", Full, MEMBER, "Feature gates to turn on or off, as Name=true|false,…";
 
-    advertise_peer: Vec<Url> = "initial-advertise-peer-urls", Urls, "http://localhost:2380", Full, CLUSTERING, "Peer URLs of this member, as other members reach it.";
-    initial_cluster: String = "initial-cluster", Text, "default=http://localhost:2380", Full, CLUSTERING, "Members of the new cluster, as name=url,…";
+    advertise_peer: Vec<Url> = "initial-advertise-peer-urls", Urls, "http://localhost:2380", Full, CLUSTERING, "Peer URLs of this member, as other members reach it. If not set, a member that listens on 0.0.0.0 uses this machine's address.";
+    initial_cluster: String = "initial-cluster", Text, "default=http://localhost:2380", Full, CLUSTERING, "Members of the new cluster, as name=url,… If not set: only this member.";
     initial_cluster_state: String = "initial-cluster-state", Choice(&["new", "existing"]), "new", Full, CLUSTERING, "'new' to create a cluster, 'existing' to join one. Ignored if the member already has data.";
     token: String = "initial-cluster-token", Text, "etcd-cluster", Full, CLUSTERING, "Token for the ID of the new cluster. Clusters with the same members need different tokens.";
-    advertise_client: Vec<Url> = "advertise-client-urls", Urls, "http://localhost:2379", Full, CLUSTERING, "Client URLs of this member, as clients and other members reach it.";
+    advertise_client: Vec<Url> = "advertise-client-urls", Urls, "http://localhost:2379", Full, CLUSTERING, "Client URLs of this member, as clients and other members reach it. Required with --listen-client-urls, unless --host or --port sets it.";
     join: String = "join", Text, "", Full, CLUSTERING, "The members of the cluster, as peer URLs or host[:port],… Use the same list on all machines. A member without data waits for their cluster, and joins it. It replaces a dead member with its --name.";
     init: bool = "init", Bool, "false", Full, CLUSTERING, "Create the cluster of --join, and exit. Run it once, on one machine. It also works beside --config-file.";
     recover: bool = "recover", Bool, "false", Full, CLUSTERING, "After a lost quorum: continue with this member's data alone, and exit. Add it once to the member's usual command, also beside --config-file, or while the member runs. It refuses if another member with data runs. The revision is raised, as with --raise-revision.";
@@ -163,21 +163,21 @@ flags! {
     proxy_mode: String = "proxy", Choice(&["off", "readonly", "on"]), "off", Full, CLUSTERING, "Run as an HTTP proxy for clients of the v2 API, not as a member. It forwards requests to --initial-cluster.";
     proxy_failure_wait: Duration = "proxy-failure-wait", Uint, "5000", Full, CLUSTERING, "Time for which --proxy prefers other members after a member has failed, in milliseconds.";
     proxy_refresh_interval: Duration = "proxy-refresh-interval", Uint, "30000", Full, CLUSTERING, "Time between two updates of the member list with --proxy, in milliseconds.";
-    proxy_dial_timeout: Duration = "proxy-dial-timeout", Uint, "1000", Full, CLUSTERING, "Timeout for connections to members with --proxy, in milliseconds.";
+    proxy_dial_timeout: Duration = "proxy-dial-timeout", Uint, "1000", Full, CLUSTERING, "Timeout for connections to members with --proxy, in milliseconds. 0 means none.";
     proxy_write_timeout: Duration = "proxy-write-timeout", Uint, "5000", Inert, CLUSTERING, "No effect: sending a request has no timeout.";
     proxy_read_timeout: Duration = "proxy-read-timeout", Uint, "0", Full, CLUSTERING, "Timeout for responses of members with --proxy, in milliseconds. 0 means no timeout; clients that wait for changes need that.";
     strict_reconfig: bool = "strict-reconfig-check", Bool, "true", Full, CLUSTERING, "Reject membership changes that would lose the quorum.";
     pre_vote: bool = "pre-vote", Bool, "true", Full, CLUSTERING, "Hold an election only if this member can win it, so that a restarted member does not interrupt the leader.";
     auto_compaction_mode: String = "auto-compaction-mode", Text, "periodic", Full, CLUSTERING, "'periodic' keeps the history of a period, 'revision' keeps a number of revisions.";
-    auto_compaction_retention: String = "auto-compaction-retention", Text, "0", Full, CLUSTERING, "History to keep: a duration or number of hours, or a number of revisions. 0 keeps everything.";
-    keep_history: Duration = "keep-history", Duration, "0s", Full, CLUSTERING, "Compactions keep the changes of this period, such as 72h, unless the store is near its quota or memory limit. Set it on all members.";
+    auto_compaction_retention: String = "auto-compaction-retention", Text, "0", Full, CLUSTERING, "History to keep: a duration or number of hours, or a number of revisions. With 0, only clients and --quota-recovery compact.";
+    keep_history: Duration = "keep-history", Duration, "0s", Full, CLUSTERING, "Compactions keep the changes of this period, such as 72h, unless the store is near its quota or memory limit, or the disk is low. Set it on all members.";
     v2_deprecation: String = "v2-deprecation", Choice(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "write-only", Inert, CLUSTERING, "No effect. Deprecated.";
 
     cluster_key_file: String = "cluster-key-file", Text, "", Full, SECURITY, "Key file from 'kv cert init'. The member issues and renews its own certificates, and requires certificates from clients and members. Certificate flags override it for their port.";
     cert_file: String = "cert-file", Text, "", Full, SECURITY, "Server certificate for clients.";
     key_file: String = "key-file", Text, "", Full, SECURITY, "Private key of --cert-file.";
     client_cert_auth: bool = "client-cert-auth", Bool, "false", Full, SECURITY, "Require a certificate from clients.";
-    client_cert_file: String = "client-cert-file", Text, "", Full, SECURITY, "Client certificate of the built-in JSON gateway.";
+    client_cert_file: String = "client-cert-file", Text, "", Full, SECURITY, "Client certificate with which --proxy connects to members. The JSON gateway needs none.";
     client_key_file: String = "client-key-file", Text, "", Full, SECURITY, "Private key of --client-cert-file.";
     client_crl_file: String = "client-crl-file", Text, "", Full, SECURITY, "File with revoked client certificates.";
     client_cert_allowed_hostname: Vec<String> = "client-cert-allowed-hostname", List, "", Full, SECURITY, "Accept only client certificates for one of these host names.";
@@ -212,7 +212,7 @@ flags! {
     logger: String = "logger", Text, "zap", Full, LOGGING, "Must be 'zap'.";
     log_outputs: Vec<String> = "log-outputs", Unique, "default", Full, LOGGING, "Where to write the log: 'stderr', 'stdout', 'systemd/journal' or file names.";
     log_level: String = "log-level", Text, "info", Full, LOGGING, "Minimum level of log lines: debug, info, warn, error, panic or fatal.";
-    log_format: String = "log-format", Text, "json", Full, LOGGING, "Format of log lines: json or console.";
+    log_format: String = "log-format", Text, "json", Full, LOGGING, "Format of log lines: json or console. At a terminal, 'kv server' without logging flags prints plain text.";
     enable_log_rotation: bool = "enable-log-rotation", Bool, "false", Full, LOGGING, "Rotate the log file when it is full. Needs exactly one file in --log-outputs.";
     log_rotation_config_json: String = "log-rotation-config-json", Text, r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#, Full, LOGGING, "Log rotation: maximum size in megabytes, age in days, number of old files, and whether to compress them.";
     warn_unary: Duration = "warning-unary-request-duration", Duration, "0s", Full, LOGGING, "Log a warning for each request that takes longer. 0 means 300ms.";
@@ -224,9 +224,9 @@ flags! {
     distributed_tracing_sampling_rate: i64 = "distributed-tracing-sampling-rate", Int, "0", Full, TRACING, "Requests to trace per million, in addition to those that clients trace.";
 
     corrupt_check: Duration = "corrupt-check-time", Duration, "0s", Full, FEATURES, "Time between two checks that all members have the same data. 0 disables the check.";
-    compact_hash_check: i64 = "compact-hash-check-time", Duration, "1m0s", Full, FEATURES, "Time between two comparisons of the members' compaction hashes.";
-    compaction_batch: usize = "compaction-batch-limit", Int, "0", Full, FEATURES, "Maximum number of revisions that a compaction deletes at once. 0 means 1000.";
-    compaction_pause: Duration = "compaction-sleep-interval", Duration, "0s", Full, FEATURES, "Pause between two batches of a compaction. 0 means 10ms.";
+    compact_hash_check: i64 = "compact-hash-check-time", Duration, "1m0s", Full, FEATURES, "Time between two comparisons of the members' compaction hashes. Needs the feature gate CompactHashCheck.";
+    compaction_batch: usize = "compaction-batch-limit", Int, "0", Full, FEATURES, "Maximum number of revisions that a compaction deletes at once. If not set: kv chooses the size. An explicit 0 means 1000.";
+    compaction_pause: Duration = "compaction-sleep-interval", Duration, "0s", Full, FEATURES, "Pause between two batches of a compaction. If not set: no pause. An explicit 0 means 10ms.";
     progress_interval: Duration = "watch-progress-notify-interval", Duration, "0s", Full, FEATURES, "Time between two progress notifications for idle watchers. 0 means 10m.";
     warn_apply: Duration = "warning-apply-duration", Duration, "100ms", Full, FEATURES, "Log a warning for each log entry that takes longer to apply.";
     defrag_megabytes: u64 = "bootstrap-defrag-threshold-megabytes", Uint, "0", Full, FEATURES, "Defragment at startup if this frees at least so many megabytes. 0 disables it.";
@@ -234,13 +234,13 @@ flags! {
     threads: usize = "threads", Uint, "0", Full, FEATURES, "Number of threads that serve client connections, at most 32. 0 means one less than the CPUs available to the process, and at least one.";
     priority: String = "priority", Text, "", Full, FEATURES, "Priorities of calls under contention, as rule,… A rule is prefix:KEY, user:NAME or cert:NAME, then =high, =normal or =low. The first matching rule applies.";
     max_learners: usize = "max-learners", Int, "1", Full, FEATURES, "Maximum number of learners in the cluster.";
-    downgrade_check: Duration = "downgrade-check-time", Duration, "5s", Full, FEATURES, "Time between two checks whether a downgrade is complete. 0 disables the check.";
+    downgrade_check: Duration = "downgrade-check-time", Duration, "5s", Full, FEATURES, "Time between two checks whether a downgrade is complete. More than 4s counts as 4s. 0 disables the check.";
 
     wait_for_disk: Duration = "wait-for-disk", Duration, "30s", Full, STORAGE, "If the data of this member is missing or outdated: time to wait for its disk to be mounted, before the member gets its data from the others. 0 disables the wait.";
     snapshot_format: String = "snapshot-format", Choice(&["etcd", "kv"]), "etcd", Full, STORAGE, "Format of snapshots for clients that do not choose one: etcd or kv. Only kv can restore its own format, which also has the v2 keys.";
     memory_limit: u64 = "memory-limit", Size, "0", Full, STORAGE, "Memory limit of the process, such as 2GiB. Near it, caches shrink, large responses wait, and requests are rejected. 0 means three quarters of the container's or the machine's memory.";
     cache_bytes: usize = "value-cache-bytes", Uint, "8388608", Full, STORAGE, "Memory for the latest values, in bytes. Older ones are read through the page cache. At most a quarter of --memory-limit is used.";
-    checkpoint_records: u64 = "index-checkpoint-records", Uint, "50000", Full, STORAGE, "Minimum number of new records before the key index is saved again. A restart reads only the records after that.";
+    checkpoint_records: u64 = "index-checkpoint-records", Uint, "50000", Full, STORAGE, "Minimum number of new records before the key index is saved again, unless a compaction needs that earlier. A restart reads only the records after that.";
 
     force_new_cluster: bool = "force-new-cluster", Bool, "false", Full, UNSAFE, "Remove all other members and continue as a cluster of one. It acts at each start, so remove it afterwards. Prefer --recover.";
     raise_revision: bool = "raise-revision", Bool, "false", Full, UNSAFE, "With --force-new-cluster: continue at a revision that no client has seen, and compact the history. Watchers then notice lost writes.";
