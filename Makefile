@@ -86,7 +86,7 @@ test-packaging: ## Test what is shipped: SUITE=image|host-names|macos|musl|dist|
 test-deploy: ## Follow the guides on machines in namespaces, as root: SUITE=systemd|containers|kubeadm|chart
 	@tests/run deploy $(SUITE)
 
-bench: ## Measure performance: SUITE=comparison|stalls|fairness|archive|proxy|guards|report [ETCD=path]
+bench: ## Measure performance: SUITE=comparison|stalls|fairness|archive|proxy|engines|guards|report [ETCD=path]
 	@tests/run bench $(SUITE)
 
 ci: ## Run everything that must pass before a change is merged
