@@ -79,10 +79,13 @@ impl Standing {
 
         let is_removed = other.cluster_id == own.cluster_id && other.removed.contains(&id);
         let has_run_there = other.started().any(|member| is_at(member, urls));
+        // Two members that were each restored alone claim each other, so the second one does not start.
         let is_restored_apart = !own.is_forced && other.is_restored_alone();
+        // A member that has never stored anything loses nothing if it yields to the cluster of `--join`.
         let is_needless = source == Source::Join && self.is_unwritten;
         let is_outranked = is_replaced || has_run_there || is_restored_apart || is_needless;
         let is_working = source != Source::Caller && other.has_leader;
+        // A cluster that this member's own recovery has replaced stops it only if it has removed it.
         stop_if(is_working && (is_removed || is_outranked && !has_replaced))
     }
 

@@ -46,8 +46,8 @@ const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(60);
 pub(crate) struct CheckpointConfig {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
-    /// No checkpoint is written for fewer new records than this, unless a compaction waits for it. See
-    /// [`Options::checkpoint_records`](crate::options::Options).
+    /// No checkpoint is written for fewer new records than this, unless a compaction waits for it, or a damaged member
+    /// stops. See [`Options::checkpoint_records`](crate::options::Options).
     pub(crate) min_records: u64,
 }
 

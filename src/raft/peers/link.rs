@@ -496,7 +496,7 @@ impl LinkTask {
     }
 }
 
-/// The timeout for one response from another member.
+/// The timeout for one response from another member. Within it, a join must open a connection in each direction.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends one request over a new connection. For a member that does not run yet, and so has no [`Links`].

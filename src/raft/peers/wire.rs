@@ -26,7 +26,7 @@ use crate::identity::Identity;
 pub enum Lane {
     Control,
     /// The connection for requests on behalf of clients, such as lease renewals and changes of members. It is
-    /// separate, so that many such requests cannot delay a ping or a vote.
+    /// separate, so that many such requests cannot delay a ping.
     Clients,
     Append,
     Snapshot,

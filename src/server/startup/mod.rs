@@ -208,6 +208,7 @@ impl From<Fault> for NotStarted {
 
 async fn begin(config: &Config, threads: Threads) -> Result<Started, NotStarted> {
     let logins = Logins::open(config).map_err(Fault::Misconfigured)?;
+    // This renames files before the addresses are bound, but only to complete an import that is already final.
     import::move_into_place(config).await?;
     if config.init {
         initialize(config).await?;

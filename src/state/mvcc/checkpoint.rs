@@ -225,7 +225,8 @@ impl Loaded {
     ///
     /// Returns `None` if it is older than the last compaction, which may have deleted records that a restore needs. A
     /// member replaces its checkpoint before that, but a copy of its files can have the old one. The tables do not show
-    /// whether an unfinished compaction has deleted any.
+    /// whether an unfinished compaction has deleted any. So the checkpoint is also ignored after a crash just after a
+    /// compaction, and after a stop while one compaction waits for another.
     ///
     /// Blocks that are not in the order in which [`Checkpoint`] writes them are damage.
     pub fn read(blocks: &mut Blocks<'_>, view: &dyn View) -> tables::Result<Option<Loaded>> {
