@@ -398,21 +398,33 @@ impl Catalog {
     /// Returns true if the first base of `history` has no change from the time of `earlier`. It need not be empty:
     /// clients may be faster than the archiver. etcd records no times, so there it must have no change at all.
     pub(super) fn began_without(&self, history: History, earlier: History) -> bool {
-        let first = &self
-            .chains_of(history)
-            .next()
-            .expect("a history has a chain")
-            .manifest;
-        let times = self.chains_of(earlier).flat_map(|chain| {
-            let ends = chain.segments.iter().map(|name| name.end.time_ms);
-            ends.chain([chain.manifest.base.time_ms])
-        });
-
-        let last_seen = times.filter(|time_ms| *time_ms < first.base.time_ms).max();
+        let (first, last_seen) = self.start_after(history, earlier);
+        let last_seen = last_seen.map(|moment| moment.time_ms);
         // A recovery raises the revision. That shows even after clients have changed each key.
         let has_only_new_changes =
             first.oldest_change_ms > last_seen && first.base.revision < REVISION_MARGIN;
         last_seen.is_some() && (first.base.revision == 1 || has_only_new_changes)
+    }
+
+    /// Returns true if `history` began with the ID and the revision that `earlier` had then. A second archiver begins such a
+    /// history for an etcd that is idle and compacted.
+    fn may_be_the_same(&self, history: History, earlier: History) -> bool {
+        let (first, last_seen) = self.start_after(history, earlier);
+        history.cluster == earlier.cluster
+            && last_seen.is_some_and(|moment| moment.revision == first.base.revision)
+    }
+
+    /// Returns the first manifest of `history`, and up to where `earlier` was archived at that time.
+    fn start_after(&self, history: History, earlier: History) -> (&Manifest, Option<Moment>) {
+        let first = self.chains_of(history).next();
+        let first = &first.expect("a history has a chain").manifest;
+        let moments = self.chains_of(earlier).flat_map(|chain| {
+            let ends = chain.segments.iter().map(|name| name.end);
+            ends.chain([chain.manifest.base])
+        });
+
+        let before = moments.filter(|moment| moment.time_ms < first.base.time_ms);
+        (first, before.max_by_key(|moment| moment.time_ms))
     }
 
     /// Describes the problem if the archiver has returned to a history from which the cluster was recovered or restored.
@@ -422,7 +434,9 @@ impl Catalog {
         let followed = self.newest()?.manifest.history;
         let newest_first = self.histories().into_iter().rev();
         let mut later = newest_first.take_while(|history| *history != followed);
-        let recovered = later.find(|history| !self.began_without(*history, followed))?;
+        let recovered = later.find(|history| {
+            !self.began_without(*history, followed) && !self.may_be_the_same(*history, followed)
+        })?;
         Some(format!(
             "the archiver follows the history {followed} again, although a recovery or a restore has replaced it with {recovered}"
         ))

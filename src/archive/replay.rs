@@ -2,6 +2,7 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::fs::{self, File};
+use std::hash::Hash;
 use std::io::{BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -182,14 +183,19 @@ impl<'a> Replayer<'a> {
     }
 
     /// Returns true if `other` has each of these keys with the same value and revisions, also as an old version, and has
-    /// revived no deleted key. Of users and v2 keys, only the names are compared.
+    /// revived no deleted key. Of users, only the names are compared.
     pub(super) async fn is_contained_in(&self, other: &Replayer<'_>) -> Result<bool> {
         let theirs = other.state.clone();
         let _bar = progress::time(Voice::Own, "comparing the keys".into());
         let compared = self.with(move |ours| {
             let mut theirs = theirs.lock();
             ours.compact()?;
-            if !ours.names().is_subset(&theirs.names()) || !is_among(ours.keys(), theirs.keys())? {
+            // Only a base has v2 keys, so it is unknown with which of them the history has ended.
+            let has_v2_keys = ours.replay.machine().v2.names(v2::KEYS).next().is_some();
+            if has_v2_keys
+                || !ours.user_names().is_subset(&theirs.user_names())
+                || !is_among(ours.keys(), theirs.keys())?
+            {
                 return Ok(false);
             }
 
@@ -342,12 +348,9 @@ impl State {
         Ok(self.replay.compact(&mut |batch| self.tables.load(batch))?)
     }
 
-    /// Returns the names of the users, and those at the top of the v2 keys.
-    fn names(&self) -> HashSet<String> {
-        let machine = self.replay.machine();
-        let users = machine.auth.export().users.into_iter();
-        let users = users.filter_map(|record| Some(format!("user {:?}", record.user?.name)));
-        users.chain(machine.v2.names(v2::KEYS)).collect()
+    fn user_names(&self) -> HashSet<impl Hash + Eq + use<>> {
+        let users = self.replay.machine().auth.export().users.into_iter();
+        users.filter_map(|record| Some(record.user?.name)).collect()
     }
 
     /// Returns the versions of all keys, in the order of their revisions. After a compaction, these are the current ones.

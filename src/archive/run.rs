@@ -377,7 +377,7 @@ impl Archiver {
         let history = last.manifest.history;
         match Feed::resume(side.clone(), &mark).await? {
             Resumed::Feed(feed) => return Ok((history, writer.zip(Some(*feed)))),
-            Resumed::Compacted if self.is_same_despite_a_gap(side, &mark).await? => {
+            Resumed::Compacted if self.is_same_despite_a_gap(side).await? => {
                 return Ok((history, None));
             }
             _ => {}
@@ -412,15 +412,14 @@ impl Archiver {
         Ok((None, Mark::without_digest(chain.end.revision)))
     }
 
-    /// Returns true if the cluster still has the archived history, although it has compacted the `mark`.
+    /// Returns true if the cluster still has the archived history, although it has compacted its last revision.
     ///
-    /// kv's incarnation shows that. An etcd that was founded again has the same ID, so it needs other evidence: a watch that
-    /// is still open, or a base at the mark's revision, which the test restore compares.
-    async fn is_same_despite_a_gap(&self, side: &Side, mark: &Mark) -> Result<bool> {
+    /// kv's incarnation shows that. An etcd that was founded again has the same ID, so there the only evidence is a watch
+    /// that is still open.
+    async fn is_same_despite_a_gap(&self, side: &Side) -> Result<bool> {
         let current = self.current.borrow().clone();
-        let is_followed =
-            self.is_connected.get() && current.is_some_and(|(_, stop)| !stop.is_cancelled());
-        Ok(is_followed || side.is_kv().await? || side.revision().await? == mark.revision)
+        let is_followed = current.is_some_and(|(_, stop)| !stop.is_cancelled());
+        Ok(is_followed && self.is_connected.get() || side.is_kv().await?)
     }
 
     /// Takes a snapshot at the revision `first` or later, and stores it. Also returns its size.

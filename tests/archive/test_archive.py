@@ -11,6 +11,7 @@ import threading
 import time
 import unittest
 from pathlib import Path
+from urllib.request import Request
 
 from stage import DIRECT, EVERYTHING, OWN, TIMEOUT, Stage, post, scaled, until
 
@@ -273,7 +274,7 @@ class Archive(unittest.TestCase):
         self.check_return_of_old_data(real_etcd("3.7"))
 
     @unittest.skipUnless(REAL_ETCD, "needs the real etcd")
-    def test_second_archiver_of_a_compacted_real_etcd_begins_no_history(self):
+    def test_second_archiver_of_a_compacted_real_etcd_raises_no_alarm(self):
         with staged() as stage:
             stage.start_cluster(programs=real_etcd("3.7"))
             put(stage, b"key", 5)
@@ -282,7 +283,9 @@ class Archive(unittest.TestCase):
             stage.call("kv/compaction", revision=stage.revision())
             stage.start_archiver(*FAST)
             until(lambda: len(stage.chains()) == 2)
-            self.assertEqual(len({chain["history"] for chain in stage.chains()}), 1)
+            for _ in range(20):
+                put(stage, b"more", 1)
+                self.assertEqual(stage.status()["problems"], [])
 
     def test_cluster_that_has_the_last_keys_but_not_the_last_state_needs_a_choice(self):
         def delete_a_key(stage):
@@ -291,9 +294,12 @@ class Archive(unittest.TestCase):
         def add_a_user(stage):
             stage.call("auth/user/add", name="alice", password="secret")
 
-        for change in delete_a_key, add_a_user:
+        def set_a_v2_key(stage):
+            DIRECT.open(Request(f"{stage.members[0].url}/v2/keys/old", b"value=1", method="PUT"), timeout=TIMEOUT).close()
+
+        for change in delete_a_key, add_a_user, set_a_v2_key:
             with self.subTest(change.__name__), staged() as stage:
-                stage.start_cluster()
+                stage.start_cluster(flags=["--enable-v2"])
                 member, saved = stage.members[0], stage.top / "saved.db"
                 for key in b"kept", b"deleted":
                     stage.call("kv/put", key=key)
@@ -332,6 +338,7 @@ class Archive(unittest.TestCase):
             member, saved, aside = stage.members[0], stage.top / "saved.db", stage.top / "aside"
             put(stage, b"old", 5)
             stage.start_archiver(*FAST)
+            stage.wait_for_archive()
             stage.kv("snapshot", "save", saved, stage.endpoints)
             put(stage, b"lost", 2)
             stage.wait_for_archive()
