@@ -80,6 +80,7 @@ struct MemberList {
     cluster_id: u64,
     rows: Vec<Row>,
     removed: Vec<u64>,
+    never_started: Vec<u64>,
     has_leader: bool,
     is_forced: bool,
 }
@@ -154,6 +155,7 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
         incarnation,
         members: members.collect(),
         removed: list.removed,
+        never_started: list.never_started,
         has_leader: list.has_leader,
         is_forced: list.is_forced,
     }])
@@ -290,19 +292,17 @@ pub(crate) fn knows(page: &Page, id: u64) -> bool {
 }
 
 fn read_members(page: &Page) -> Option<MemberList> {
-    let removed = page.headers.get(peer_dialer::REMOVED);
-    let removed = removed
-        .and_then(|ids| ids.to_str().ok())
-        .unwrap_or_default();
-    let removed = removed
-        .split(',')
-        .flat_map(|id| u64::from_str_radix(id, 16));
-
+    let ids = |name| {
+        let ids = page.headers.get(name).and_then(|ids| ids.to_str().ok());
+        let ids = ids.unwrap_or_default().split(',');
+        Vec::from_iter(ids.flat_map(|id| u64::from_str_radix(id, 16)))
+    };
     let is_set = |name| peer_dialer::read_id(&page.headers, name).is_some_and(|value| value != 0);
     let list = MemberList {
         cluster_id: peer_dialer::read_id(&page.headers, peer_dialer::CLUSTER_ID)?,
         rows: serde_json::from_slice(&page.body).ok()?,
-        removed: removed.collect(),
+        removed: ids(peer_dialer::REMOVED),
+        never_started: ids(peer_dialer::NEVER_STARTED),
         has_leader: is_set(peer_dialer::LEADER),
         is_forced: is_set(peer_dialer::FORCED),
     };

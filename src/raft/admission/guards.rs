@@ -27,7 +27,7 @@ impl Standing {
         let machine = node.machine();
         let standing = Standing {
             own: node.identity(),
-            cluster: machine.cluster.clone().into(),
+            cluster: machine.cluster.clone(),
             is_forcing: false,
             is_sole_voter,
             is_unwritten: machine.is_unused(),

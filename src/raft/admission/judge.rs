@@ -137,6 +137,7 @@ impl Roster {
             incarnation: cluster.incarnation(),
             members: cluster.members().cloned().collect(),
             removed: cluster.removed().collect(),
+            never_started: Vec::from_iter(cluster.removed().filter(|id| !cluster.has_started(*id))),
             is_forced: cluster.is_forced(),
             ..Roster::default()
         }
@@ -156,7 +157,9 @@ impl Roster {
     /// Returns true if the member has run in this cluster, or in the one that it was recovered from.
     fn has_had(&self, own: Identity) -> bool {
         // An unrelated cluster can list the same ID among its founders, and remove it although it has never started there.
-        let is_related = self.is_forced || self.cluster_id == own.cluster_id;
+        let is_related = self.is_forced
+            || self.cluster_id == own.cluster_id
+            || !self.never_started.contains(&own.member_id);
         let mut members = self
             .members
             .iter()

@@ -66,6 +66,8 @@ pub struct Roster {
     pub incarnation: u64,
     pub members: Vec<Member>,
     pub removed: Vec<u64>,
+    /// The removed members that have never started in this cluster.
+    pub never_started: Vec<u64>,
     /// True if the responding member knows a leader that is alive.
     pub has_leader: bool,
     /// True if `--force-new-cluster`, `--recover` or `--recover-from` has chosen its data.

@@ -13,6 +13,7 @@ use kv_api::kvpb::{MemberChange, Renewal};
 use kv_etcd_files::messages;
 use kv_net::rpc::Method;
 use kv_net::{Remote, RequestBody, Url};
+use kv_raft::admission::Roster;
 use kv_raft::{Identity, LeaseService, LogJoin, Wire};
 use kv_runtime::task::Tracker;
 use kv_runtime::threads::run_on;
@@ -118,10 +119,14 @@ fn members(member: &Member) -> Response<Body> {
     let mut response = answer(StatusCode::OK, JSON, text);
 
     let cluster = member.node.cluster();
-    let removed = Vec::from_iter(cluster.removed().map(|id| format!("{id:x}"))).join(",");
-    let removed = HeaderValue::try_from(removed).expect("hex digits and commas");
+    let roster = Roster::of(member.identity().cluster_id, &cluster);
+    let list = |ids: &[u64]| {
+        let ids = Vec::from_iter(ids.iter().map(|id| format!("{id:x}")));
+        HeaderValue::try_from(ids.join(",")).expect("hex digits and commas")
+    };
     let headers = response.headers_mut();
-    headers.insert(peer_dialer::REMOVED, removed);
+    headers.insert(peer_dialer::REMOVED, list(&roster.removed));
+    headers.insert(peer_dialer::NEVER_STARTED, list(&roster.never_started));
     write_id(headers, peer_dialer::INCARNATION, cluster.incarnation());
     write_id(headers, peer_dialer::LEADER, member.node.status().leader);
     write_id(headers, peer_dialer::FORCED, cluster.is_forced().into());
