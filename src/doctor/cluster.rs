@@ -211,15 +211,17 @@ impl MemberProbe {
     /// A cluster keeps its ID after `--force-new-cluster`, or if it is founded again. Only its incarnation differs then.
     /// etcd has no incarnations. There, a member follows a leader that the other cluster does not list.
     fn is_foreign_to(&self, other: &MemberProbe) -> bool {
+        let incarnations = self.incarnation.as_ref().zip(other.incarnation.as_ref());
+        let are_different = incarnations.map(|(ours, theirs)| ours != theirs);
         let (Some(ours), Some(theirs)) = (&self.status, &other.status) else {
-            return false;
+            return are_different == Some(true);
         };
         let ids = [ours, theirs].map(|status| status.header.unwrap_or_default().cluster_id);
         if ids[0] != ids[1] {
             return true;
         }
-        if let (Some(ours), Some(theirs)) = (&self.incarnation, &other.incarnation) {
-            return ours != theirs;
+        if let Some(are_different) = are_different {
+            return are_different;
         }
 
         let excludes = |list: &[Member], status: &StatusResponse| {
@@ -367,11 +369,11 @@ pub fn lacks_disk_space(status: &StatusResponse) -> bool {
 }
 
 impl Cluster {
-    /// Returns the servers that have sent their status, grouped by their clusters.
+    /// Returns the servers that have sent their status or their incarnation, grouped by their clusters.
     pub(crate) fn clusters(&self) -> Vec<Vec<&MemberProbe>> {
         let mut clusters: Vec<Vec<&MemberProbe>> = Vec::new();
         let nodes = self.nodes.iter().chain(&self.proxies);
-        for node in nodes.filter(|node| node.status.is_some()) {
+        for node in nodes.filter(|node| node.status.is_some() || node.incarnation.is_some()) {
             let fits =
                 |cluster: &[&MemberProbe]| !cluster.iter().any(|other| node.is_foreign_to(other));
             match clusters.iter_mut().find(|cluster| fits(cluster)) {
@@ -399,8 +401,10 @@ impl Cluster {
     /// Returns a line for each cluster, with its servers and their revisions.
     pub fn describe_clusters(&self) -> String {
         let lines = self.clusters().into_iter().zip(1..).map(|(nodes, number)| {
-            let header = nodes[0].status.as_ref().and_then(|status| status.header);
-            let id = header.unwrap_or_default().cluster_id;
+            let header = nodes.iter().find_map(|node| node.status.as_ref()?.header);
+            let id = header.map_or(String::new(), |header| {
+                format!(", ID {:x}", header.cluster_id)
+            });
             let servers = nodes.iter().map(|node| {
                 format!(
                     "{} at revision {}",
@@ -408,10 +412,7 @@ impl Cluster {
                     node.revision().unwrap_or_default()
                 )
             });
-            format!(
-                "cluster {number}, ID {id:x}: {}",
-                list(&Vec::from_iter(servers))
-            )
+            format!("cluster {number}{id}: {}", list(&Vec::from_iter(servers)))
         });
         Vec::from_iter(lines).join("\n")
     }

@@ -42,9 +42,10 @@ impl Cause {
             "HIT",
             &format!(r"(m|[htps:/]*10\.0\.0\.)[{}](:2379)?", hit.replace(' ', "")),
         );
-        let without_root = match self.needs_root {
-            true => format!("{named}|{BLIND}"),
-            false => named.clone(),
+        let without_root = if self.needs_root {
+            format!("{named}|{BLIND}")
+        } else {
+            named.clone()
         };
 
         let harmful = [RECOVERY, NETWORK, WIPE].into_iter();
@@ -211,7 +212,6 @@ table! {
     second_cluster hits follower leader {
         fault: "route 'add blackhole ADDRESS' $hit; crash $hit; start_with $hit --force-new-cluster",
         named: "belong to different clusters",
-        needs_root: true,
     }
     truncated_key hits follower leader majority {
         fault: "for n in $hit; do truncate -s 40 10.0.0.$n/peer.key; done",

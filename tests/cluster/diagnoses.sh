@@ -53,8 +53,7 @@ with_no_credentials() { ETCDCTL_CERT=nobody.crt kv doctor "$@"; }
 # first_finding_has PATTERN FILE: runs the doctor with the credentials after which the file is named.
 # Without credentials, the doctor may ask for a login first. What follows must still name the cause.
 first_finding_has() {
-    "$2" -w json >"$2"
-    cat "$2"
+    "$2" -w json | tee "$2"
     sed 's/{"condition"/\n&/g' "$2" | tail -n +2 >findings
     [[ $2 != with_no_credentials || $1 == *"requires a user"* ]] || sed -i '/"unknown-caller"/d' findings
     head -n 1 findings | grep -qE -- "$1"
