@@ -81,6 +81,7 @@ async fn low_disk_rejects_writes_until_there_is_space() {
     }
 
     make_space(&disk, &node).await;
+    until("writes are accepted", || !node.lacks_space()).await;
     put_at(&node, "k", "w").await;
     node.shutdown().await;
 }
