@@ -2,6 +2,7 @@
 //! `raft/admission/` decides what follows from the answers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use kv_api::etcdserverpb::Member;
@@ -25,6 +26,9 @@ use crate::member_list::{
 use crate::startup::listener::StartupListener;
 use crate::startup::tls_move::{self, Step};
 use crate::tls::Tls;
+
+/// How long a member listens for callers before it gives up. A running member dials ten times a second.
+const CALLERS_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct Network<'a> {
     config: &'a Config,
@@ -70,6 +74,32 @@ impl<'a> Network<'a> {
         } else {
             Vec::new()
         }
+    }
+
+    /// Finds this member in the cluster of `members`, or in a recovered one that waits for it.
+    ///
+    /// An old `--initial-cluster` may lack the only member that is left. That member dials this one, so it can be asked.
+    async fn find_without_data(&self, members: &Members) -> Result<KnownMember, Reason> {
+        let dialer = &self.tls.dialer;
+        let ask_callers = async || {
+            let mut callers = self.callers.urls();
+            callers.retain(|url| !self.tls.shares_a_ca && !self.others.contains(url));
+            let known = find_at(self.config, dialer, &callers).await;
+            known.ok().filter(|known| known.is_awaited)
+        };
+        if let Some(known) = ask_callers().await {
+            return Ok(known);
+        }
+
+        let found = find_by_name(self.config, dialer, members).await;
+        if found.is_ok() || !self.config.existing {
+            return found;
+        }
+
+        // Unlike a founder, this member has not listened yet.
+        let _listener = self.listen(None);
+        tokio::time::sleep(CALLERS_TIMEOUT).await;
+        ask_callers().await.map_or(found, Ok)
     }
 
     /// Asks which cluster runs at each of the `urls`.
@@ -263,7 +293,7 @@ impl PeerPort for Network<'_> {
         let callers = self.callers();
         Box::pin(async move {
             let found = match &self.listed {
-                Some(members) => find_by_name(config, dialer, members).await,
+                Some(members) => self.find_without_data(members).await,
                 None => find_at(config, dialer, &self.others).await,
             };
             if found.is_ok() || callers.is_empty() {
