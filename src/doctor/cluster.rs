@@ -136,6 +136,8 @@ pub struct MemberProbe {
     /// The alarms, if the server was asked for them and has answered.
     pub alarms: Option<Vec<AlarmMember>>,
     pub metrics: Metrics,
+    /// True if a request for the metrics has failed.
+    pub lacks_metrics: bool,
     pub measured_at: Option<Instant>,
     /// The number that tells a cluster of kv from others with its ID.
     pub incarnation: Option<String>,

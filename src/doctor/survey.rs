@@ -279,7 +279,9 @@ impl Survey<'_> {
                     node.read_health(&endpoint, &config).await;
                 }
             };
-            if let (Some((page, at)), ()) = tokio::join!(first_sample, calls) {
+            let (first, ()) = tokio::join!(first_sample, calls);
+            node.lacks_metrics = wants_metrics && first.is_none();
+            if let Some((page, at)) = first {
                 node.measure(&endpoint, &page, at, self.has_rates).await;
                 // It serves clients, so it is neither down nor starting. A slow quorum delays both a login and `/health`.
                 if page.status.is_success() && node.is_unexplained() {
@@ -404,8 +406,9 @@ impl MemberProbe {
         if has_rates {
             self.delay = first_at.elapsed().saturating_sub(SAMPLE_INTERVAL);
             tokio::time::sleep(SAMPLE_INTERVAL.saturating_sub(first_at.elapsed())).await;
-            let now = endpoint.metrics(REQUEST_TIMEOUT).await.unwrap_or_default();
-            self.before = std::mem::replace(&mut self.metrics, now);
+            let now = endpoint.metrics(REQUEST_TIMEOUT).await;
+            self.lacks_metrics = now.is_none() && first.status.is_success();
+            self.before = std::mem::replace(&mut self.metrics, now.unwrap_or_default());
             if !self.is_kv() {
                 self.certificate = endpoint.certificate(REQUEST_TIMEOUT).await;
             }

@@ -85,7 +85,7 @@ pub(crate) fn unreachable(cluster: &Cluster) -> Vec<Finding> {
             names => format!("{} do not answer", list(names)),
         };
         Finding {
-            guess: guess_about_silence(nodes[0]),
+            guess: guess_about_silence(cluster, nodes[0]),
             ..finding(Level::Broken, problem, reasons(cluster, &nodes), fix)
         }
     };
@@ -93,7 +93,7 @@ pub(crate) fn unreachable(cluster: &Cluster) -> Vec<Finding> {
 }
 
 /// Returns true for a dead endpoint that cannot be another address of a member, because all members run.
-fn is_no_member(cluster: &Cluster, node: &MemberProbe) -> bool {
+pub(super) fn is_no_member(cluster: &Cluster, node: &MemberProbe) -> bool {
     let mut members = cluster.members.iter();
     let all_run = !cluster.members.is_empty() && members.all(|member| cluster.may_run(member));
     all_run && !node.is_unseen() && cluster.owner(node).is_none()
@@ -117,11 +117,11 @@ pub(crate) fn not_a_member(cluster: &Cluster) -> Vec<Finding> {
                 node.problem,
                 cluster.members.len()
             ),
-            format!(
+            "",
+        ).with_guess(format!(
                 "Its member was removed, or the address is wrong. Give the clients the current members:  --endpoints={}",
                 quote_for_shell(&urls)
-            ),
-        )
+            ))
     };
     let nodes = silent(cluster).filter(|node| is_no_member(cluster, node));
     nodes.map(report).collect()
@@ -143,15 +143,15 @@ fn fix_of_silence(node: &MemberProbe) -> String {
                           it has are lost, so keep that directory."
             .into(),
         Some(Silence::NotServing | Silence::OtherProgram) => format!(
-            "A member that starts waits for a quorum, and for space on its disk. Its cause cannot be seen from here.\n{LOG}"
+            "Its cause cannot be seen from here. It may still be starting, or the connection from here may fail.\n{LOG}"
         ),
         None => format!("Check that its machine runs.\n{LOG}"),
     }
 }
 
-fn guess_about_silence(node: &MemberProbe) -> Option<String> {
+fn guess_about_silence(cluster: &Cluster, node: &MemberProbe) -> Option<String> {
     match node.silence {
-        Some(Silence::NotServing) => Some(
+        Some(Silence::NotServing) if cluster.leader().is_none() => Some(
             "The other members must be able to dial its peer URL. If its log has \"no quorum\", and the others are lost \
              for good, that line has its revision and the command that recovers the cluster.".into(),
         ),
@@ -181,6 +181,21 @@ pub(crate) fn unhealthy(cluster: &Cluster) -> Vec<Finding> {
         !is_explained && !node.refuses()
     });
     nodes.map(report).collect()
+}
+
+/// Finds members whose metrics are missing, for example because they have just restarted. Most rules then miss them.
+pub(crate) fn unmeasured(cluster: &Cluster) -> Vec<Finding> {
+    let has_metrics = cluster.running().any(|node| !node.lacks_metrics);
+    each(cluster, |node, name| {
+        (node.lacks_metrics && has_metrics).then(|| {
+            finding(
+                Level::Risk,
+                format!("The state of {name} cannot be seen from here"),
+                "it has answered at first, but a request for its metrics has failed",
+                "Check again. If this stays, read its log.",
+            )
+        })
+    })
 }
 
 pub(crate) fn unknown_caller(cluster: &Cluster) -> Vec<Finding> {

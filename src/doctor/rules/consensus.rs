@@ -116,7 +116,7 @@ pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
     if all > 0 && alive + waiting.len() >= needed {
         return vec![finding(
             Level::Broken,
-            "No quorum, although a majority runs. The cause cannot be seen from here",
+            "A majority runs, but its quorum cannot be seen from here",
             format!(
                 "connections are accepted, but no clients are served at {}",
                 list(&waiting)

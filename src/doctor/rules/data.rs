@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use kv_api::etcdserverpb::{AlarmType, HashKvResponse};
 use kv_api::fence::{Fence, Stage};
+use kv_base::disk_space;
 use kv_client::Metrics;
 use kv_text::{human_size, quote_for_shell};
 
@@ -397,27 +398,37 @@ pub(crate) fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub(crate) fn disk_full(cluster: &Cluster) -> Vec<Finding> {
-    const FREE_BYTES_LOW: f64 = (1u64 << 30) as f64;
+    const LITTLE_BYTES: u64 = 1 << 30;
     let report = |node: &MemberProbe| {
         let name = cluster.name_of(node);
-        let free = node.metrics.get("kv_disk_free_bytes")?;
+        let free = node
+            .metrics
+            .get("kv_disk_free_bytes")
+            .map(|bytes| bytes as u64);
+        let evidence = free.map_or("its status reports that".into(), |free| {
+            format!("{} are free for its data or its log", human_size(free))
+        });
+        let fix = "Delete or move other files, or enlarge the disk:  df -h";
+
         let is_full = node.has_full_disk();
-        let level = if is_full { Level::Broken } else { Level::Risk };
+        if !is_full && free? >= disk_space::LOW_BYTES {
+            let problem = format!("The disk of {name} has less than 1 GiB of free space");
+            return (free? < LITTLE_BYTES).then(|| finding(Level::Risk, problem, evidence, fix));
+        }
+
         let consequence = if is_full && node.lacks_disk_space() {
             ", and writes fail"
         } else {
             ""
         };
-
-        (is_full || free < FREE_BYTES_LOW).then(|| {
-            finding(
-                level,
-                format!("The disk of {name} is nearly full{consequence}"),
-                format!("{} are free for its data or its log", human_size(free as u64)),
-                "Delete or move other files, or enlarge the disk:  df -h\n\
-                 If that is impossible, delete keys and history:  docs/guides/monitoring.md#a-disk-is-full",
-            )
-        })
+        Some(finding(
+            if is_full { Level::Broken } else { Level::Risk },
+            format!("The disk of {name} is nearly full{consequence}"),
+            evidence,
+            format!(
+                "{fix}\nIf that is impossible, delete keys and history:  docs/guides/monitoring.md#a-disk-is-full"
+            ),
+        ))
     };
     cluster.running().filter_map(report).collect()
 }

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use kv_api::etcdserverpb::Member;
 
+use super::addresses::is_no_member;
 use super::finding::{Finding, Level, each, finding};
 use crate::cluster::{Cluster, MemberProbe, Silence, age};
-use crate::text::{list, rounded_duration};
+use crate::text::{join, list, rounded_duration};
 
 /// Finds a move between etcd and kv that has stopped halfway. The links between the two programs then look broken.
 pub(crate) fn mixed_programs(cluster: &Cluster) -> Vec<Finding> {
@@ -89,18 +90,32 @@ pub(crate) fn never_started(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub(crate) fn force_flag(cluster: &Cluster) -> Vec<Finding> {
-    let forced = cluster
-        .running()
-        .filter(|node| node.metrics.get("kv_force_new_cluster") == Some(1.0));
-    let report = |name| {
-        finding(
-            Level::Risk,
-            format!("{name} runs with --force-new-cluster"),
-            "at its next start, the flag removes all other members again",
-            "Remove it and --raise-revision from the member's unit or configuration file, and restart the member.",
-        )
-    };
-    forced.map(|node| report(cluster.name_of(node))).collect()
+    const FIX: &str = "Remove it and --raise-revision from the member's unit or configuration file, and restart the member.";
+    let strangers = cluster
+        .nodes
+        .iter()
+        .filter(|node| is_no_member(cluster, node) && node.is_silent());
+    let strangers = Vec::from_iter(strangers.map(|node| node.endpoint.clone()));
+
+    each(cluster, |node, name| {
+        node.metrics
+            .get("kv_force_new_cluster")
+            .filter(|is_set| *is_set == 1.0)?;
+        let problem = format!("{name} runs with --force-new-cluster");
+        if strangers.is_empty() {
+            let evidence = "at its next start, the flag removes all other members again";
+            return Some(finding(Level::Risk, problem, evidence, FIX));
+        }
+        Some(finding(
+            Level::Broken,
+            problem + ", which has removed all other members",
+            format!("no member has the address {}", join(&strangers, "or")),
+            format!(
+                "{FIX}\nThe removed members may have writes that it lacks, so delete none of their data.\n\
+                 To read it, and to add them again:  docs/guides/members.md#if-a-member-does-not-start"
+            ),
+        ))
+    })
 }
 
 pub(crate) fn next_start(cluster: &Cluster) -> Vec<Finding> {

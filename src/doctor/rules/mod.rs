@@ -65,6 +65,7 @@ const OTHERS: &[Rule] = &[
     ("tls", addresses::tls),
     ("no-quorum", consensus::no_quorum),
     ("unreachable", addresses::unreachable),
+    ("unmeasured", addresses::unmeasured),
     ("not-a-member", addresses::not_a_member),
     ("broken-link", network::broken_link),
     ("blocked", network::blocked),

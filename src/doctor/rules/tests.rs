@@ -598,6 +598,11 @@ fn each_rule_detects_its_condition() {
                 &format!("kv_cluster_key{{generations=\"2\"}} 1\n{open}"),
             );
         }),
+        (&["unmeasured"], |c| c.nodes[2].lacks_metrics = true),
+        (&["disk-full", "unmeasured"], |c| {
+            c.nodes[2].lacks_metrics = true;
+            status(c, 2).errors.push(disk_space::WARNING.into());
+        }),
         (&["stalled"], |c| show(c, "", "kv_stalled 1\n")),
         (&["next-start"], |c| {
             show(c, "", "kv_next_start_fails{part=\"TLS files\"} 1\n")
@@ -798,6 +803,18 @@ fn fixes_that_delete_data_say_what_is_lost() {
         let (name, finding) = &examine(&cluster)[0];
         assert!(name == rule && finding.fix.contains(loss), "{finding:?}");
     }
+}
+
+#[test]
+fn clients_are_not_sent_to_a_member_whose_force_has_removed_the_others() {
+    let mut cluster = healthy();
+    cluster.members.truncate(1);
+    (1..3).for_each(|at| silence(&mut cluster, at));
+    show(&mut cluster, "", "kv_force_new_cluster 1\n");
+
+    let findings = examine(&cluster);
+    assert_eq!(findings[0].0, "force-flag");
+    assert!(!format!("{findings:?}").contains("Give the clients"));
 }
 
 #[test]
