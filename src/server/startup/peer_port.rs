@@ -13,7 +13,7 @@ use kv_raft::admission::{
     KnownMember, Newcomer, PeerPort, Reply, Roster, Ruling, Source, Standing,
 };
 use kv_runtime::blocking::blocking;
-use kv_state::cluster::Cluster;
+use kv_state::cluster::{Cluster, member_id};
 use kv_storage::disk::RealDisk;
 use kv_storage::wal;
 use tracing::warn;
@@ -81,11 +81,19 @@ impl<'a> Network<'a> {
     /// An old `--initial-cluster` may lack the only member that is left. That member dials this one, so it can be asked.
     async fn find_without_data(&self, members: &Members) -> Result<KnownMember, Reason> {
         let dialer = &self.tls.dialer;
+        let founders = members.values();
+        let founders =
+            Vec::from_iter(founders.map(|urls| member_id(&texts(urls), &self.config.token)));
+        // An unrelated cluster may wait at this address too. It lacks the IDs that follow from this member's token.
+        let is_own = |known: &KnownMember| {
+            let mut ids = known.members.iter().map(|(id, _)| id).chain(&known.removed);
+            known.is_awaited && ids.any(|id| founders.contains(id))
+        };
         let ask_callers = async || {
             let mut callers = self.callers.urls();
             callers.retain(|url| !self.tls.shares_a_ca && !self.others.contains(url));
             let known = find_at(self.config, dialer, &callers).await;
-            known.ok().filter(|known| known.is_awaited)
+            known.ok().filter(is_own)
         };
         if let Some(known) = ask_callers().await {
             return Ok(known);

@@ -105,6 +105,9 @@ FINDINGS = {
     "return-to-etcd-after-a-trial": "etcd:123 found:123 check stop:1 migrate:1 start:1 wait:2 stop:1 etcd:1 start:1 check",
     "recovery-on-a-member-that-no-founder-lists": "found:123 check:123 wipe:4 move:14 check:234 wipe:23 recover:4 start:2 start:3 check:234",
     "restore-on-a-member-that-an-added-one-does-not-list": f"found:1 {add(2)} {add(3)} remove:1 kill:1 check:23 save wipe:23 recover-from:3/23 start:3 start:2 check:23",
+    "unrelated-forced-cluster-waits-at-the-same-address": (
+        "found:34 wipe:3 force:4 unforce:4 announce-learner:3 token found:123 check stop:12 wipe:3 start:3 start:12 check"
+    ),
     "recovery-with-an-old-list": f"found:123 check:123 remove:3 kill:3 {add(4)} check:124 kill:1 wipe:24 recover:1 start:1 start:24 check:124",
 }
 
