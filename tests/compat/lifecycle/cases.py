@@ -24,6 +24,7 @@ DIFFERENCES = {
     "force-refused": Difference("would become a second cluster", "A member with `--force-new-cluster` does not start"),
     "abandoned-recovery": Difference("the cluster was recovered without this member", "A cluster that was restored after a recovery"),
     "copy": Difference("is a copy of the data of member", "A copy of a data directory does not start"),
+    "old-image": Difference("replaced by an older copy.*cannot replace it", "A member with an old disk image stops"),
     "db-is-a-directory": Difference("failed step: has-db", "`member/snap/db` is a directory"),
 }
 
@@ -123,6 +124,7 @@ WORSE = {
         f"{THREE} save kill:123 force:1 unforce:1 announce-learner:2 kill:1 token restore:23/123 flags:23/123 start:23 check start:1 check"
     ),
     "copy": f"{THREE} kill:123 copy:12 start:23 check",
+    "old-image": "found:12 check keep:1 check putback:1 start:1 check",
     "db-is-a-directory": "found:1 check has-db:1 check",
 }
 
