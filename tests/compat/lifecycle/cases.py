@@ -109,6 +109,12 @@ FINDINGS = {
     "unrelated-forced-cluster-waits-at-the-same-address": (
         "found:34 wipe:3 force:4 unforce:4 announce-learner:3 token found:123 check stop:12 wipe:3 start:3 start:12 check"
     ),
+    "unrelated-forced-cluster-waits-for-an-added-member": (
+        "found:34 wipe:3 force:4 unforce:4 announce-learner:3 token found:12 check announce:3 stop:12 start:3 start:12 check"
+    ),
+    "recovery-after-all-founders-were-replaced": (
+        f"found:1 {add(2)} remove:1 kill:1 {add(3)} {add(4)} remove:2 kill:2 check:34 wipe:3 recover:4 relist:4 start:3 check:34"
+    ),
     "recovery-with-an-old-list": f"found:123 check:123 remove:3 kill:3 {add(4)} check:124 kill:1 wipe:24 recover:1 start:1 start:24 check:124",
 }
 

@@ -409,6 +409,12 @@ class Operator:
         members = [f"--initial-cluster={listing(cluster)}"] if cluster else []
         return self._once(machine, "--recover-from=snapshot.db", *members)
 
+    def relist(self, recovered):
+        """Gives the recovered member's address to each added member whose flags lack it, as the recovery prints it."""
+        for machine, unit in self.site.units.items():
+            if "--initial-cluster-state=existing" in unit and peer_url(recovered) not in unit[0]:
+                self.existing(machine, recovered + machine)
+
     # Observation
 
     def check(self, expected=None):

@@ -199,6 +199,9 @@ def generate(seed):
         incidents = Incidents(rng, members)
         if kind == "own" and (has_join or number == count - 1):
             steps, after = incidents.own(has_join)
+            # After these steps, the flags of a member may list no founder. The guide then asks for new ones.
+            if re.search("restore:|remove:|move:", " ".join(parts)):
+                steps = re.sub(r"recover(?:-from)?:(\d)\S*", r"\g<0> relist:\1", steps)
         elif kind in ("mistake", "failure") and number == special:
             steps, after = getattr(incidents, kind)()
         else:
