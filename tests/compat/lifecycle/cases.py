@@ -19,6 +19,7 @@ DIFFERENCES = {
     "first-start": Difference("cannot join the cluster yet|this member has no data; waiting", "A member without data cannot supply the quorum"),
     "missed-restore": Difference("other members belong to another cluster", "A member that has missed a restore"),
     "same-token": Difference("the cluster of this member runs already", "A founder does not start a new cluster"),
+    "other-token": Difference('"fatal".*founded with another --initial-cluster-token', "A lone founder with the default token"),
     "founded-again": Difference("the cluster of this member runs without it", "A lone member that has lost its data exits"),
     "restored-alone": Difference("this member is a cluster of its own", "A member that was restored or forced alone exits"),
     "force-refused": Difference("would become a second cluster", "A member with `--force-new-cluster` does not start"),
@@ -122,6 +123,7 @@ FINDINGS = {
 WORSE = {
     "first-start": "found:12 check announce:3 kill:2 start:3 check",
     "same-token": f"found:1 {add(2)} check wipe:2 found:23/123 check",
+    "other-token": f"found:1 {add(2)} check save kill:12 token restore:12 start:12 check wipe:1 start:1 check",
     "founded-again": f"found:1 {add(2)} check kill:12 wipe:1 start:1 check start:2 check",
     "restored-alone": f"{THREE} save kill:123 restore:1 start:1 check start:23 check",
     "force-refused": f"{THREE} force:1 check",
