@@ -112,12 +112,9 @@ impl Admission<'_> {
             &options.data_dir,
             options.wal_dir.as_deref(),
         );
-        let is_sole_founder = |plan: Plan| plan.members.len() == 1;
-        let is_alone =
-            self.mode != Mode::Join && options.initial.founders().is_ok_and(is_sole_founder);
         let flags = Flags {
             mode: self.mode,
-            is_alone,
+            is_alone: self.is_alone(),
             has_own_token: options.initial.token != InitialFlags::default().token,
         };
 
@@ -174,6 +171,12 @@ impl Admission<'_> {
                 Action::Stop(reason) => return Err(Fault::CannotJoin(repair.give_up(reason)?)),
             };
         }
+    }
+
+    /// Returns true if the flags list no other member.
+    fn is_alone(&self) -> bool {
+        let is_sole_founder = |plan: Plan| plan.members.len() == 1;
+        self.mode != Mode::Join && self.options.initial.founders().is_ok_and(is_sole_founder)
     }
 
     fn log_wait(&self, reason: &str, has_no_cluster: bool) {
@@ -237,8 +240,10 @@ impl Admission<'_> {
     }
 
     async fn look_up(&self, retries: bool) -> Reply {
-        // The addresses of `--join` may be stale. The current members show theirs when they connect.
-        let _listener = (self.mode == Mode::Join).then(|| self.port.listen(None));
+        // The addresses of `--join` may be stale, and a sole founder has none. The current members show theirs when they
+        // connect. A member that is still joining shows none, so its call is not enough.
+        let needs_callers = self.mode == Mode::Join || retries && self.is_alone();
+        let _listener = needs_callers.then(|| self.port.listen(None));
         let found = if retries {
             find_with_retries(self.port).await
         } else {

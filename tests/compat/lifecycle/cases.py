@@ -116,6 +116,7 @@ FINDINGS = {
     "recovery-after-all-founders-were-replaced": (
         f"found:1 {add(2)} remove:1 kill:1 {add(3)} {add(4)} remove:2 kill:2 check:34 wipe:3 recover:4 relist:4 start:3 check:34"
     ),
+    "joining-member-calls-kubeadms-first": f"{KUBEADM}:123 stop:123 wipe:12 recover:3 start:123 check:123",
     "recovery-with-an-old-list": f"found:123 check:123 remove:3 kill:3 {add(4)} check:124 kill:1 wipe:24 recover:1 start:1 start:24 check:124",
 }
 
