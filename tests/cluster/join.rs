@@ -371,7 +371,7 @@ async fn recovery_works_beside_running_members_and_overwrites_no_data() {
 
 #[tokio::test]
 #[ignore = "full set: slow"]
-async fn lone_member_beside_another_cluster_stops_only_without_a_write() {
+async fn lone_member_beside_another_lone_member_stops_only_without_a_write() {
     let dir = TempDir::new("join-lone");
     let mut servers = with_one_configuration(&dir, 2);
     let [lone, other] = &mut servers[..] else {
@@ -394,6 +394,32 @@ async fn lone_member_beside_another_cluster_stops_only_without_a_write() {
     }
     lone.restart();
     assert_eq!(count(lone).await.expect("a count"), 1);
+}
+
+/// An operator tries a server on one machine, and later gives it the configuration of a cluster.
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn server_that_ran_alone_does_not_serve_beside_the_cluster_of_join() {
+    let dir = TempDir::new("join-tried");
+    let mut servers = with_one_configuration(&dir, 3);
+    let addresses = peer_urls(&servers);
+    let (tried, others) = servers.split_first_mut().expect("three members");
+    found(tried, &tried.peer_url());
+    put(tried, "key").await.expect("a put");
+    tried.kill();
+
+    found(&mut others[0], &addresses);
+    others[1].restart();
+    until_voter(others, &others[1]).await;
+
+    set_join(tried, &addresses);
+    tried.spawn();
+    assert_fails(tried, "--join leads to another one");
+
+    // The error advises this if the other cluster is unrelated.
+    set_join(tried, &tried.peer_url());
+    tried.restart();
+    assert_eq!(count(tried).await.expect("a count"), 1);
 }
 
 /// The power fails, and each subset of the members loses its disk. `SCALE` repeats that, with other orders of the starts.

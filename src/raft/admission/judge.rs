@@ -81,9 +81,12 @@ impl Standing {
         let has_run_there = other.started().any(|member| is_at(member, urls));
         // Two members that were each restored alone claim each other, so the second one does not start.
         let is_restored_apart = !own.is_forced && other.is_restored_alone();
-        // A member that has never stored anything loses nothing if it yields to the cluster of `--join`.
-        let is_needless = source == Source::Join && self.is_unwritten;
-        let is_outranked = is_replaced || has_run_there || is_restored_apart || is_needless;
+        // `--join` names the cluster that the operator wants. A member that has never stored anything loses nothing if it
+        // yields. One that has always run alone yields to several members, because those never stop for it.
+        let was_always_alone = self.is_founder() && own.removed == own.never_started;
+        let is_outnumbered = was_always_alone && other.started().count() > 1;
+        let should_join = source == Source::Join && (self.is_unwritten || is_outnumbered);
+        let is_outranked = is_replaced || has_run_there || is_restored_apart || should_join;
         let is_working = source != Source::Caller && other.has_leader;
         // A cluster that this member's own recovery has replaced stops it only if it has removed it.
         stop_if(is_working && (is_removed || is_outranked && !has_replaced))
@@ -310,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn member_with_data_does_not_stop_for_a_cluster_that_was_founded_empty() {
+    fn member_with_data_does_not_stop_for_a_lone_member_that_was_founded_empty() {
         let empty = History::founded(&[1]);
         let grown = History::founded(&[1]).grown(&[1, 2]);
         assert_eq!(grown.forced(2).judge(2, 2, &empty, InitialCluster), Run);
@@ -323,6 +326,22 @@ mod tests {
 
         assert_eq!(empty.judge(1, 9, &grown, Caller), Stop);
         assert_eq!(empty.judge(1, 1, &History::founded(&[2]), Join), Stop);
+    }
+
+    #[test]
+    fn cluster_of_join_stops_a_member_with_writes_only_if_that_was_always_alone() {
+        let three = History::founded(&[1]).grown(&[1, 2, 3]);
+        let founder = History::founded(&[4]);
+        assert_eq!(founder.judge(4, 2, &three, Join), Stop);
+        assert_eq!(founder.judge(4, 2, &three, Caller), Run);
+
+        let never_grown = founder.clone().listing(&[4, 5]).listing(&[4]);
+        assert_eq!(never_grown.judge(4, 2, &three, Join), Stop);
+
+        let shrunk = founder.grown(&[4, 2]).grown(&[4]);
+        assert_eq!(shrunk.judge(4, 2, &three, Join), Run);
+        assert_eq!(founder.forced(4).judge(4, 2, &three, Join), Run);
+        assert_eq!(History::restored(&[4]).judge(4, 2, &three, Join), Run);
     }
 
     #[test]
