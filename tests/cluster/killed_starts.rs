@@ -2,6 +2,7 @@
 
 use std::cell::OnceCell;
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use super::join::with_one_configuration;
@@ -271,22 +272,41 @@ fn start_after_a_kill_revives_no_token_of_the_last_entry() {
 #[ignore = "full set: slow"]
 fn killed_member_has_its_last_old_write_without_a_quorum() {
     let dir = TempDir::new("killed-last-write");
-    let mut servers = Server::start_cluster(dir.path(), 3, &[]);
-    let url = servers[0].client_url();
-    let kv = |words: &str| run(&format!("kv {words} --endpoints={url}"), false);
-    let idle = || inject_delay(Duration::from_secs(5));
-    idle();
-    assert!(kv("put k acknowledged").status.success());
-    idle();
+    // Without a flush, only the log can show that the write is committed.
+    let mut servers = Server::start_cluster(dir.path(), 3, &["--backend-batch-interval=1h"]);
+    let put = format!(
+        "kv put k acknowledged --endpoints={}",
+        servers[0].client_url()
+    );
+    assert!(run(&put, false).status.success());
+
+    let member = servers[0].data_dir().join("member");
+    let has_the_write = |member: &Path| {
+        let command = format!(
+            "kv utl snapshot status {}/snap/db -w fields",
+            member.display()
+        );
+        let status = text(&run(&command, false));
+        let is_complete =
+            !status.contains("may have changes") && !status.contains("may be missing");
+        if status.contains(r#""Keys" : 1"#) && is_complete {
+            Ok(())
+        } else {
+            Err(status)
+        }
+    };
+
+    // The running member locks its directory, so the test reads a copy.
+    wait_until("the files of the quiet member have the write", || {
+        let copy = TempDir::new("killed-last-write-copy");
+        run(
+            &format!("cp -r {} {}", member.display(), copy.path().display()),
+            false,
+        );
+        has_the_write(&copy.path().join("member"))
+    });
 
     servers.iter().for_each(|server| server.signal("-STOP"));
     servers.iter_mut().for_each(Server::kill);
-
-    let db = servers[0].data_dir().join("member/snap/db");
-    let status = text(&run(
-        &format!("kv utl snapshot status {} -w fields", db.display()),
-        false,
-    ));
-    assert!(status.contains(r#""Keys" : 1"#), "{status}");
-    assert!(!status.contains("Warning"), "{status}");
+    assert_eq!(has_the_write(&member), Ok(()));
 }
