@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::error::Error;
 use std::future::Future;
 use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kv_overload::Remote;
 use kv_runtime::task::{self, Boxed};
+use rustix::event::{PollFd, PollFlags, Timespec};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -27,6 +29,8 @@ use super::{outgoing, tls};
 /// How long a client may take to send its first byte, and then the rest of the bytes that identify the protocol.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(300);
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often an HTTP/1 connection is checked for a client that has left.
+const HANGUP_CHECK_EVERY: Duration = Duration::from_secs(1);
 const STREAM_WINDOW: u32 = 2 << 20;
 /// The HTTP/2 flow-control window of a connection, which limits the bytes that are received but not read yet.
 ///
@@ -236,11 +240,19 @@ impl Connection {
             _ => return Ok(()),
         };
 
+        // SAFETY: `speak` keeps the socket open until it returns, and that ends the only use of this borrow.
+        #[expect(
+            unsafe_code,
+            reason = "hyper owns the socket, and a duplicate would cost a file descriptor"
+        )]
+        let socket = unsafe { BorrowedFd::borrow_raw(stream.as_fd().as_raw_fd()) };
+
         let remote = self.remote.clone();
         tokio::select! {
             biased;
             ended = remote.clone().in_turns(task::boxed(self.speak(stream, http2))) => ended,
             () = remote.stalled() => Ok(()),
+            () = until_hangup(socket), if !http2 => Ok(()),
         }
     }
 
@@ -294,6 +306,28 @@ impl Connection {
                 () = stopped => connection.as_mut().graceful_shutdown(),
             }
             Ok(connection.await?)
+        }
+    }
+}
+
+/// Returns soon after the client has closed its end of `socket`.
+///
+/// hyper stops reading an HTTP/1 connection while it has bytes beyond the current request. If a client sends a line
+/// break after a watch request and then exits, hyper never notices, and the watch keeps its socket and memory.
+async fn until_hangup(socket: BorrowedFd<'_>) {
+    #[cfg(target_os = "linux")]
+    const CLOSED: PollFlags = PollFlags::RDHUP;
+    #[cfg(not(target_os = "linux"))]
+    const CLOSED: PollFlags = PollFlags::HUP;
+
+    loop {
+        let mut sockets = [PollFd::new(&socket, CLOSED)];
+        let is_closed = rustix::event::poll(&mut sockets, Some(&Timespec::default())) == Ok(1);
+
+        // `nc` closes only its sending side, and still reads the response. So the last pause is needed too.
+        tokio::time::sleep(HANGUP_CHECK_EVERY).await;
+        if is_closed {
+            return;
         }
     }
 }

@@ -14,7 +14,8 @@ use fastrand::Rng;
 use kv_server::{Config, config_file};
 
 use crate::harness::container::Container;
-use crate::harness::{Server, TempDir, inject_delay, scaled, test_seed};
+use crate::harness::http::metric;
+use crate::harness::{Server, TempDir, inject_delay, scaled, test_seed, wait_until};
 
 /// Fragments that are inserted at random positions of a request or a file.
 const FRAGMENTS: &[&[u8]] = &[
@@ -223,6 +224,36 @@ fn mutated_requests_do_not_affect_other_clients() {
     server.kill();
     server.restart();
     put(&server, "after", "");
+}
+
+#[test]
+fn watch_and_lock_call_end_with_a_client_that_sent_extra_bytes() {
+    let dir = TempDir::new("extra-bytes");
+    let server = Server::start(dir.path(), &[]);
+    let call = |path: &str, body: &str| {
+        let request = with_body(&format!("POST /v3/{path}"), body) + "\r\n";
+        let mut stream = connect(&server);
+        stream.write_all(request.as_bytes()).expect("a request");
+        stream
+    };
+    let watchers = || metric(&server, "etcd_debugging_mvcc_watcher_total");
+    let keys = || metric(&server, "etcd_debugging_mvcc_keys_total");
+
+    let lease = call("lease/grant", r#"{"TTL":1000,"ID":7}"#);
+    lease.peek(&mut [0]).expect("an answer");
+    let _holder = call("lock/lock", r#"{"name":"bA==","lease":7}"#);
+    wait_until("the lock is held", || keys() == 1.0);
+
+    let lease = call("lease/grant", r#"{"TTL":1000,"ID":8}"#);
+    lease.peek(&mut [0]).expect("an answer");
+    let waiter = call("lock/lock", r#"{"name":"bA==","lease":8}"#);
+    let watcher = call("watch", r#"{"create_request":{"key":"YQ=="}}"#);
+    wait_until("both calls wait", || keys() == 2.0 && watchers() == 2.0);
+
+    for stream in [&waiter, &watcher] {
+        stream.shutdown(Shutdown::Write).expect("an open socket");
+    }
+    wait_until("both calls end", || keys() == 1.0 && watchers() == 0.0);
 }
 
 #[test]
