@@ -206,7 +206,8 @@ fn mutated_requests_do_not_affect_other_clients() {
         let clients: Vec<_> = clients.collect();
         let mut honest = 0;
         while Instant::now() < end {
-            put(&server, &format!("key{honest}"), "value");
+            // The memory of a sorted range grows with the number of keys, so that must not depend on the duration.
+            put(&server, &format!("key{}", honest % 1000), "value");
             honest += 1;
         }
         println!("{honest} puts beside them");
