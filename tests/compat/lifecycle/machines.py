@@ -1,7 +1,8 @@
-"""Performs one plan on four machines, and prints what it has observed as JSON: machines.py PLAN PROGRAMS REAL PATIENCE
+"""Performs one plan on four machines, and prints what it has observed as JSON: machines.py PLAN PROGRAMS REAL PATIENCE AWAITED
 
 A plan is a line of steps. A step is `action`, `action:MACHINES` or `action:MACHINES/CLUSTER`, such as `restore:1/123`.
 The actions are the methods of `Operator`. Machine N has the address 127.0.0.N, and the data directory dN.
+After the last step, the servers keep running until their evidence matches the regular expression AWAITED.
 
 This program runs in its own network and process namespaces, so all servers end with it.
 """
@@ -32,6 +33,9 @@ SETTLE = 2.5
 
 # How often the service manager restarts a member during one check.
 RESTARTS = 3
+
+# Seconds within which a member logs why it does not serve. A founder searches for its cluster for 30 s before it gives up.
+EXPLAINS_WITHIN = 90
 
 # The keys that Pacemaker's agent writes, and that etcd 3.7 does not know.
 AGENT_KEYS = {
@@ -94,6 +98,11 @@ def put(machine, key):
 def markers(machine):
     response = within(2, lambda: call(machine, "kv/range", key=b"c", range_end=b"d")) or {}
     return [base64.b64decode(pair["key"]).decode() for pair in response.get("kvs", [])]
+
+
+def evidence(folder, failed):
+    """Returns the logs and the failed step, in which cases.py looks for the cause of a difference."""
+    return "".join(log.read_text() for log in folder.glob("*.log")) + f"failed step: {failed}"
 
 
 class Site:
@@ -445,10 +454,11 @@ class Operator:
         })
 
 
-def main(plan, programs, real, patience):
+def main(plan, programs, real, patience, awaited):
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     operator = Operator(Site(Path(programs), Path(real)), int(patience))
     operator.perform(plan)
+    within(EXPLAINS_WITHIN, lambda: re.search(awaited, evidence(Path(), operator.failed)))
     print(json.dumps({"checks": operator.checks, "failed": operator.failed}))
 
 

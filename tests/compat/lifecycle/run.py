@@ -22,6 +22,7 @@ HERE = Path(__file__).resolve().parent
 sys.path.append(str(HERE.parents[1] / "harness"))
 from cases import CASES, DIFFERENCES, WORSE
 from launcher import ISOLATED, run
+from machines import evidence
 from plans import Plan, generate
 
 # Seconds that a check waits for a machine which runs, but does not serve. A short wait keeps the suite quick, and can
@@ -102,7 +103,8 @@ class Runner:
     def perform(self, plan, side, logs, patience):
         folder = logs / side
         folder.mkdir()
-        words = [HERE / "machines.py", plan.line, self.sides[side], self.sides["etcd"], patience]
+        awaited = DIFFERENCES[plan.name].evidence if side == "kv" and plan.name in WORSE else ""
+        words = [HERE / "machines.py", plan.line, self.sides[side], self.sides["etcd"], patience, awaited]
         try:
             return json.loads(run(*ISOLATED, sys.executable, *words, cwd=folder))
         finally:
@@ -117,8 +119,8 @@ class Runner:
 
         verdict, detail = compare_with_promises(*results) if plan.needs_kv() else compare(plan, *results)
         if verdict == "worse" and not plan.is_correct and detail not in ("more histories", "lost writes"):
-            evidence = "".join(log.read_text() for log in (logs / "kv").glob("*.log")) + f"failed step: {results[-1]['failed']}"
-            causes = [name for name, difference in DIFFERENCES.items() if re.search(difference.evidence, evidence)]
+            found = evidence(logs / "kv", results[-1]["failed"])
+            causes = [name for name, difference in DIFFERENCES.items() if re.search(difference.evidence, found)]
             if causes:
                 verdict, detail = "expected", causes[-1]
 
