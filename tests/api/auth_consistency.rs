@@ -316,18 +316,21 @@ async fn stale_read_returns_nothing_written_after_a_revocation() {
                 .await
         };
         eventually("a read", async || read().await.ok()).await;
+
+        // Each round needs its own secret: the grant above allows a read of the previous one.
+        let secret = format!("secret {round}");
         cluster.servers[paused].signal("-STOP");
         cluster
             .change_at(other, Method::UserRevokeRole, revoke("boss", "r"))
             .await;
         cluster
-            .change_at(other, Method::Put, value("secret".into()))
+            .change_at(other, Method::Put, value(secret.clone()))
             .await;
         cluster.servers[paused].signal("-CONT");
         eventually("a refusal", async || match read().await {
             Ok(answer) => {
                 let answer = RangeResponse::decode(&answer[..]).expect("a response");
-                assert!(answer.kvs.iter().all(|kv| kv.value != "secret"));
+                assert!(answer.kvs.iter().all(|kv| kv.value != secret));
                 None
             }
             Err(refusal) => {
