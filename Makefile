@@ -61,8 +61,8 @@ check: ## Check the format, the lints, the doc comments and the dependencies; ne
 	ruff check
 	shellcheck $(SCRIPTS)
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --workspace --all-targets -- -D warnings
-	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --no-deps --document-private-items
+	CARGO_BUILD_WARNINGS=deny $(CARGO) clippy --workspace --all-targets
+	CARGO_BUILD_WARNINGS=deny $(CARGO) doc --workspace --no-deps --document-private-items
 	$(CARGO) deny check $(CHECKS)
 
 test: ## Run all unit tests, and the quick tests with real processes

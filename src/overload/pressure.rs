@@ -12,7 +12,6 @@ use kv_metrics as metrics;
 use kv_runtime::blocking::blocking;
 use kv_runtime::threads::Threads;
 use kv_runtime::{process_memory, task};
-use mimalloc as _;
 use tracing::warn;
 
 use super::{BUDGET, Kind};
@@ -24,12 +23,6 @@ const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The longest wait for the threads to release their free pages. An idle thread needs under a millisecond.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(20);
-
-#[expect(unsafe_code, reason = "the crate mimalloc has no wrapper for it")]
-unsafe extern "C" {
-    /// Returns free pages to the kernel: those of the calling thread, and those that no thread owns.
-    safe fn mi_collect(force: bool);
-}
 
 /// Sets and returns the memory limit of this process in bytes. `None` means three quarters of the available memory.
 pub fn set_limit(bytes: Option<u64>) -> usize {
@@ -122,9 +115,10 @@ pub async fn enforce(
 /// page, and an idle thread never does.
 async fn release_free_pages(threads: &Threads) {
     // Most free pages have no owner. Releasing them can take long, so a blocking thread goes first.
-    blocking(|| mi_collect(true)).await;
+    blocking(|| mimalloc::collect(true)).await;
 
-    let collect = |thread| task::spawn_on("release memory", thread, async { mi_collect(true) });
+    let collect =
+        |thread| task::spawn_on("release memory", thread, async { mimalloc::collect(true) });
     let collections = threads.serving().chain([&threads.consensus]).map(collect);
     // A busy thread must not delay the measurement. The next round asks it again.
     tokio::time::timeout(RELEASE_TIMEOUT, join_all(collections))

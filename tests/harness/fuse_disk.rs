@@ -9,14 +9,14 @@ use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use fastrand::Rng;
 use fuser::{
-    BackgroundSession, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
-    INodeNo, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
-    WriteFlags,
+    BackgroundSession, Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem,
+    FopenFlags, Generation, INodeNo, LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs,
+    ReplyWrite, Request, SecurityContext, SetAttr, WriteFlags,
 };
 
 use crate::harness::{inject_delay, test_seed};
@@ -150,10 +150,10 @@ impl Tree {
         self.dirs.get(&parent.0)?.get(name).copied()
     }
 
-    fn add(&mut self, parent: INodeNo, name: &OsStr, mode: u32, directory: bool) -> u64 {
+    fn add(&mut self, parent: INodeNo, name: &OsStr, mode: Mode, directory: bool) -> u64 {
         let ino = self.next;
         self.next += 1;
-        self.modes.insert(ino, (mode & 0o777) as u16);
+        self.modes.insert(ino, mode.bits() & 0o777);
         if directory {
             self.dirs.insert(ino, Names::new());
         } else {
@@ -358,31 +358,21 @@ impl Filesystem for Disk {
         &self,
         _: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        _uid: Option<u32>,
-        _gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        _mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
-        _fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<fuser::BsdFileFlags>,
+        changes: SetAttr,
+        _: Option<FileHandle>,
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let Some(mut tree) = self.tree_to_change() else {
             return reply.error(Errno::EIO);
         };
-        if let Some(mode) = mode {
+        if let Some(mode) = changes.mode {
             if tree.refuses_chmod {
                 return reply.error(Errno::EPERM);
             }
-            tree.modes.insert(ino.0, (mode & 0o777) as u16);
+            tree.modes.insert(ino.0, mode.bits() & 0o777);
         }
-        if let (Some(size), Some(file)) = (size, tree.files.get_mut(&ino.0)) {
+        if let (Some(size), Some(file)) = (changes.size, tree.files.get_mut(&ino.0)) {
             file.change(Unsynced::Resize(size as usize));
         }
         match tree.attributes(ino.0) {
@@ -396,9 +386,10 @@ impl Filesystem for Disk {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
+        mode: Mode,
+        _umask: Mode,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let Some(mut tree) = self.tree_to_change() else {
@@ -417,11 +408,12 @@ impl Filesystem for Disk {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _umask: u32,
-        _flags: i32,
+        mode: Mode,
+        _umask: Mode,
+        _: OpenFlags,
         _kill_suid_gid: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let Some(mut tree) = self.tree_to_change() else {
@@ -547,10 +539,10 @@ impl Filesystem for Disk {
         _: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        if mode != 0 {
+        if !mode.is_empty() {
             return reply.error(Errno::EOPNOTSUPP);
         }
         let Some(mut tree) = self.tree_to_change() else {

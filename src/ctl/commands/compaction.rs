@@ -1,6 +1,5 @@
 //! `compaction`: discards the history before a revision.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use clap::Args;
@@ -48,7 +47,7 @@ impl Compaction {
         let bar = progress::time(context.voice, "compacting".into());
         tokio::select! {
             result = kv.compact(request) => result?,
-            never = show_freed(&client, before, &bar) => match never {},
+            never = show_freed(&client, before, &bar) => never,
         };
         bar.finish_and_clear();
 
@@ -77,13 +76,9 @@ impl Compaction {
 
 /// Periodically shows how much space the compaction has freed since the status `before`. The total is unknown until the
 /// compaction ends.
-async fn show_freed(
-    client: &Client,
-    before: Option<StatusResponse>,
-    bar: &ProgressBar,
-) -> Infallible {
+async fn show_freed(client: &Client, before: Option<StatusResponse>, bar: &ProgressBar) -> ! {
     let Some(before) = before else {
-        return std::future::pending().await;
+        std::future::pending().await
     };
 
     let member = |status: &StatusResponse| status.header.unwrap_or_default().member_id;

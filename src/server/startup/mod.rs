@@ -177,7 +177,8 @@ fn exit_if_shutdown_hangs(
         // A signal may also have arrived since the deadline started.
         if let Some(signal) = signal.or_else(|| signals.next().now_or_never()) {
             telemetry::flush();
-            signal.end_process();
+            // As PID 1, the process survives the signal. It then exits with 1, because the shutdown has failed.
+            let _ = signal.end_process();
         }
         std::process::exit(1);
     });
