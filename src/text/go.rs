@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
+
 /// Go's `strconv.ErrSyntax` and `strconv.ErrRange`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NumError {
@@ -23,6 +25,17 @@ pub fn quote(bytes: &[u8]) -> String {
     }
     out.push('"');
     out
+}
+
+/// Like [`quote`], for text. Rust's `{:?}` is no substitute: its escapes differ, and change between releases.
+pub fn quote_text(text: &str) -> String {
+    quote(text.as_bytes())
+}
+
+/// Quotes a list like Go's `%q`: `["a" "b"]`.
+pub fn quote_list(texts: &[String]) -> String {
+    let quoted = Vec::from_iter(texts.iter().map(|text| quote_text(text)));
+    format!("[{}]", quoted.join(" "))
 }
 
 fn quote_char(c: char, out: &mut String) {
@@ -54,9 +67,8 @@ pub fn push_hex_escape(byte: u8, out: &mut String) {
 
 /// Like Go's `unicode.IsPrint`: letters, marks, numbers, punctuation, symbols and the ASCII space.
 pub fn is_printable(c: char) -> bool {
-    // `escape_debug` escapes the non-printable characters. The leading `a` stops it from escaping combining marks.
-    let text = ['a', c].iter().collect::<String>();
-    text.escape_debug().count() == 2 || matches!(c, '\'')
+    use GeneralCategoryGroup::{Other, Separator};
+    c == ' ' || !matches!(c.general_category_group(), Separator | Other)
 }
 
 /// Parses a Go string literal, in double quotes or backquotes, at the start of `text`.
