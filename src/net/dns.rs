@@ -1,13 +1,17 @@
 //! DNS lookups: the address of a host, reverse lookups (PTR), and services (SRV).
 //!
 //! The standard library resolves host names, and `/etc/hosts` answers some reverse lookups. All other queries are sent
-//! to the name servers, one server after the other.
+//! to the name servers, one server after the other. A library writes and parses the packets. The queries are sent here,
+//! because a complete resolver would add about fifteen crates.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::ops::Range;
 use std::time::Duration;
 use std::{fs, io};
 
 use kv_runtime::blocking::blocking;
+use simple_dns::rdata::{OPT, RData};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
@@ -19,22 +23,10 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A DNS lookup tries at most this many name servers, the same limit as in the C library's resolver.
 const MAX_SERVERS: usize = 3;
 const PORT: u16 = 53;
-const PTR: u16 = 12;
-const SRV: u16 = 33;
-const OPT: u16 = 41;
-const CLASS_IN: u16 = 1;
-const HEADER_BYTES: usize = 12;
-/// The flag of a DNS response that was truncated.
-const TRUNCATED: u16 = 0x200;
-/// The bits of a DNS response's flags that hold the response code.
-const RESPONSE_CODE: u16 = 0xf;
-/// The two response codes that count as an answer: success, and "the name does not exist".
-const NO_ERROR: u16 = 0;
-const NO_SUCH_NAME: u16 = 3;
 /// The size limit of a DNS response in bytes. Each query announces it to the name server with EDNS.
-const MAX_RESPONSE_BYTES: usize = 4096;
-/// The maximum length of a DNS name in bytes (RFC 1035). It also serves as the limit on the number of labels in a name.
-const MAX_NAME_BYTES: usize = 255;
+const MAX_RESPONSE_BYTES: u16 = 4096;
+/// The bytes of a DNS header that count the records of its three sections.
+const RECORD_COUNTS: Range<usize> = 6..12;
 
 /// The contents of an SRV record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,7 +60,7 @@ pub(crate) async fn reverse_lookup(address: IpAddr) -> io::Result<Vec<String>> {
         return Ok(known);
     }
 
-    let answer = query_servers(&servers, &reverse(address), PTR).await?;
+    let answer = query_servers(&servers, &reverse(address), TYPE::PTR).await?;
     ptr_names(&answer).ok_or_else(invalid)
 }
 
@@ -85,7 +77,7 @@ pub fn arrange(records: &mut [SrvRecord]) {
 }
 
 async fn srv_records_from(servers: &[SocketAddr], service: &str) -> io::Result<Vec<SrvRecord>> {
-    let answer = query_servers(servers, service, SRV).await?;
+    let answer = query_servers(servers, service, TYPE::SRV).await?;
     let records = srv_records(&answer).ok_or_else(invalid)?;
     if records.is_empty() {
         Err(io::Error::new(io::ErrorKind::NotFound, "no such host"))
@@ -128,8 +120,12 @@ fn servers() -> Vec<SocketAddr> {
     found.map(|server| SocketAddr::new(server, PORT)).collect()
 }
 
-async fn query_servers(servers: &[SocketAddr], name: &str, kind: u16) -> io::Result<Vec<u8>> {
-    let question = question(fastrand::u16(..), name, kind);
+async fn query_servers(servers: &[SocketAddr], name: &str, kind: TYPE) -> io::Result<Vec<u8>> {
+    // Reverse lookups decide about peer certificates, so the ID must be hard to guess for a forged response.
+    let mut id = [0; 2];
+    aws_lc_rs::rand::fill(&mut id).map_err(io::Error::other)?;
+
+    let question = question(u16::from_be_bytes(id), name, kind);
     let bad = || io::Error::new(io::ErrorKind::InvalidInput, "invalid host name");
     let question = question.ok_or_else(bad)?;
 
@@ -170,27 +166,49 @@ async fn query(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     socket.connect(server).await?;
     socket.send(question).await?;
 
-    let mut answer = vec![0; MAX_RESPONSE_BYTES];
-    loop {
-        let length = socket.recv(&mut answer).await?;
-        let has_same_id = answer[..length].starts_with(&question[..2]);
-        if has_same_id {
-            answer.truncate(length);
-            break;
+    // Ignore responses to other queries. Otherwise one forged packet could end the lookup.
+    let mut buffer = vec![0; MAX_RESPONSE_BYTES.into()];
+    let mut answer = loop {
+        let length = socket.recv(&mut buffer).await?;
+        if responds_to(&buffer[..length], question) {
+            break buffer[..length].to_vec();
+        }
+    };
+
+    if header_buffer::has_flags(&answer, PacketFlag::TRUNCATION).is_ok_and(|is_set| is_set) {
+        answer = query_over_tcp(server, question).await?;
+        if !responds_to(&answer, question) {
+            return Err(invalid());
         }
     }
 
-    if number(&answer, 2).is_some_and(|flags| flags & TRUNCATED != 0) {
-        answer = query_over_tcp(server, question).await?;
-    }
-
-    match number(&answer, 2).ok_or_else(invalid)? & RESPONSE_CODE {
-        NO_ERROR | NO_SUCH_NAME if read(&answer).is_some() => Ok(answer),
-        NO_ERROR | NO_SUCH_NAME => Err(invalid()),
+    match Packet::parse(&answer).map_err(|_| invalid())?.rcode() {
+        // "The name does not exist" is an answer too.
+        RCODE::NoError | RCODE::NameError => Ok(answer),
         code => Err(io::Error::other(format!(
-            "name server {server} failed with response code {code}"
+            "name server {server} failed with response code {}",
+            u16::from(code)
         ))),
     }
+}
+
+/// Returns true if `answer` is a response with the ID and the question of `query`.
+fn responds_to(answer: &[u8], query: &[u8]) -> bool {
+    // A truncated response can end within a record. So parse it as if it had no records.
+    let mut head = answer.to_vec();
+    head.get_mut(RECORD_COUNTS).unwrap_or_default().fill(0);
+    let (Ok(answer), Ok(query)) = (Packet::parse(&head), Packet::parse(query)) else {
+        return false;
+    };
+
+    let ([repeated], [asked]) = (&answer.questions[..], &query.questions[..]) else {
+        return false;
+    };
+    answer.has_flags(PacketFlag::RESPONSE)
+        && answer.id() == query.id()
+        && repeated.qname == asked.qname
+        && repeated.qtype == asked.qtype
+        && repeated.qclass == asked.qclass
 }
 
 fn invalid() -> io::Error {
@@ -223,58 +241,23 @@ fn reverse(address: IpAddr) -> String {
 }
 
 /// Encodes a query; `None` if the name is invalid.
-fn question(id: u16, name: &str, kind: u16) -> Option<Vec<u8>> {
-    let mut bytes = id.to_be_bytes().to_vec();
-    // Header: a standard query with recursion desired, one question, and one additional record.
-    bytes.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 1]);
-
-    for part in name.trim_end_matches('.').split('.') {
-        let length = u8::try_from(part.len()).ok();
-        bytes.push(length.filter(|length| (1..64).contains(length))?);
-        bytes.extend(part.as_bytes());
-    }
-    bytes.push(0);
-    bytes.extend(kind.to_be_bytes());
-    bytes.extend(CLASS_IN.to_be_bytes());
-
-    // The additional record is EDNS (OPT, with the root name). It announces the maximum response size.
-    bytes.push(0);
-    bytes.extend(OPT.to_be_bytes());
-    bytes.extend((MAX_RESPONSE_BYTES as u16).to_be_bytes());
-    bytes.extend([0; 6]);
-    (name.len() <= MAX_NAME_BYTES).then_some(bytes)
-}
-
-/// A record in a DNS response: the record's type, and the byte offset of its data in the response.
-struct Record {
-    kind: u16,
-    at: usize,
-}
-
-fn number(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_be_bytes([*bytes.get(at)?, *bytes.get(at + 1)?]))
-}
-
-/// The answer records of a response; `None` if it is malformed.
-fn read(bytes: &[u8]) -> Option<Vec<Record>> {
-    let questions = number(bytes, 4)?;
-    let answers = number(bytes, 6)?;
-    let mut at = HEADER_BYTES;
-    for _ in 0..questions {
-        at = name(bytes, at)?.1 + 4;
+fn question(id: u16, name: &str, kind: TYPE) -> Option<Vec<u8>> {
+    // The library would skip an empty label, and so query another name.
+    if name.trim_end_matches('.').split('.').any(str::is_empty) {
+        return None;
     }
 
-    let mut records = Vec::new();
-    for _ in 0..answers {
-        at = name(bytes, at)?.1;
-        let kind = number(bytes, at)?;
-        let length = number(bytes, at + 8)?;
-        at += 10;
-        bytes.get(at..at + usize::from(length))?;
-        records.push(Record { kind, at });
-        at += usize::from(length);
-    }
-    Some(records)
+    let name = Name::new(name).ok()?;
+    let mut packet = Packet::new_query(id);
+    packet.set_flags(PacketFlag::RECURSION_DESIRED);
+    packet.questions = vec![Question::new(name, kind.into(), CLASS::IN.into(), false)];
+    *packet.opt_mut() = Some(OPT {
+        udp_packet_size: MAX_RESPONSE_BYTES,
+        opt_codes: Vec::new(),
+        version: 0,
+        flags: 0,
+    });
+    packet.build_bytes_vec().ok()
 }
 
 /// The PTR names and the SRV records of a response.
@@ -283,77 +266,64 @@ pub fn decode_response(bytes: &[u8]) -> Option<(Vec<String>, Vec<SrvRecord>)> {
     ptr_names(bytes).zip(srv_records(bytes))
 }
 
-/// Stands for a byte that no host name has.
-const UNUSABLE: char = '?';
-
 /// As in Go, a name that is no host name is left out, and a malformed one fails the lookup.
 fn ptr_names(bytes: &[u8]) -> Option<Vec<String>> {
-    let records = read(bytes)?.into_iter().filter(|record| record.kind == PTR);
-    let names = records.map(|record| Some(name(bytes, record.at)?.0));
-    let mut names: Vec<String> = names.collect::<Option<_>>()?;
-    names.retain(|name| !name.contains(UNUSABLE));
-    Some(names)
+    let records = Packet::parse(bytes).ok()?.answers;
+    let names = records.iter().filter_map(|record| match &record.rdata {
+        RData::PTR(name) => host_name(name),
+        _ => None,
+    });
+    Some(names.collect())
 }
 
 /// Returns `None` if any record is malformed. If it were skipped, a new cluster would start without that member.
 fn srv_records(bytes: &[u8]) -> Option<Vec<SrvRecord>> {
-    let records = read(bytes)?.into_iter().filter(|record| record.kind == SRV);
-    records.map(|record| srv_record(bytes, record.at)).collect()
-}
-
-fn srv_record(bytes: &[u8], at: usize) -> Option<SrvRecord> {
-    let (target, _) = name(bytes, at + 6).filter(|(name, _)| !name.contains(UNUSABLE))?;
-    Some(SrvRecord {
-        priority: number(bytes, at)?,
-        weight: number(bytes, at + 2)?,
-        port: number(bytes, at + 4)?,
-        target,
-    })
-}
-
-/// Decodes a DNS name, following compression pointers. Returns the name, and the offset of the first byte after it.
-fn name(bytes: &[u8], mut at: usize) -> Option<(String, usize)> {
-    let mut text = String::new();
-    let mut end = None;
-    for _ in 0..MAX_NAME_BYTES {
-        let length = usize::from(*bytes.get(at)?);
-        match length {
-            0 => return Some((text, end.unwrap_or(at + 1))),
-            1..64 => {
-                let part = bytes.get(at + 1..at + 1 + length)?;
-                text.extend(part.iter().map(|byte| match byte {
-                    b'-' | b'_' | b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => char::from(*byte),
-                    _ => UNUSABLE,
-                }));
-                text.push('.');
-                // A dot within a label would turn it into two labels of another name.
-                if part.contains(&b'.') || text.len() >= MAX_NAME_BYTES {
-                    return None;
-                }
-                at += 1 + length;
-            }
-            192.. => {
-                end = end.or(Some(at + 2));
-                at = (length & 63) << 8 | usize::from(*bytes.get(at + 1)?);
-            }
-            _ => return None,
+    let mut found = Vec::new();
+    for record in Packet::parse(bytes).ok()?.answers {
+        match record.rdata {
+            RData::SRV(service) => found.push(SrvRecord {
+                priority: service.priority,
+                weight: service.weight,
+                port: service.port,
+                target: host_name(&service.target)?,
+            }),
+            RData::Empty(TYPE::SRV) => return None,
+            _ => {}
         }
     }
-    None
+    Some(found)
+}
+
+/// Writes a name with a dot after each label. Returns `None` if a label has a byte that no host name has. A dot is such a
+/// byte: it would turn the label into two labels of another name.
+fn host_name(name: &Name<'_>) -> Option<String> {
+    let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
+    let labels = name.as_bytes().map(|label| {
+        let is_valid = label.iter().all(is_allowed);
+        is_valid.then(|| format!("{}.", String::from_utf8_lossy(label)))
+    });
+    labels.collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const PTR: TYPE = TYPE::PTR;
+    const SRV: TYPE = TYPE::SRV;
+    /// The flags of a response, and of a truncated one.
+    const RESPONSE: u16 = 0x8000;
+    const TRUNCATED: u16 = 0x200;
+
     /// A response to `question` with records of one type. Their data may contain pointers to the queried name.
-    fn answer(question: &[u8], kind: u16, contents: &[&[u8]]) -> Vec<u8> {
+    fn answer(question: &[u8], kind: TYPE, contents: &[&[u8]]) -> Vec<u8> {
         let mut answer = question[..question.len() - 11].to_vec();
+        answer[2..4].copy_from_slice(&RESPONSE.to_be_bytes());
         (answer[7], answer[11]) = (contents.len() as u8, 0);
         for content in contents {
             // A pointer to the queried name, the type, the class, and a TTL of one hour.
             answer.extend([192, 12]);
-            answer.extend(kind.to_be_bytes());
+            answer.extend(u16::from(kind).to_be_bytes());
             answer.extend([0, 1, 0, 0, 14, 16]);
             answer.extend((content.len() as u16).to_be_bytes());
             answer.extend(*content);
@@ -366,17 +336,13 @@ mod tests {
         let asked = question(7, &reverse([10, 0, 0, 1].into()), PTR).expect("a question");
         let names: [&[u8]; 2] = [b"\x02m1\x04etcd\xc0\x15", b"\x02m2\x04etcd\xc0\x15"];
         let answer = answer(&asked, PTR, &names);
-        let records = read(&answer).expect("a good answer");
-        let names = records
-            .iter()
-            .map(|record| name(&answer, record.at).expect("a name").0);
-        let names: Vec<String> = names.collect();
+        let names = ptr_names(&answer).expect("a good answer");
         assert_eq!(names, ["m1.etcd.in-addr.arpa.", "m2.etcd.in-addr.arpa."]);
         for end in 0..answer.len() {
-            assert!(read(&answer[..end]).is_none(), "{end}");
+            assert!(ptr_names(&answer[..end]).is_none(), "{end}");
         }
         let circle = [&asked[..12], &[192, 12]].concat();
-        assert!(read(&circle).is_none());
+        assert!(ptr_names(&circle).is_none());
     }
 
     #[test]
@@ -409,7 +375,7 @@ mod tests {
         let mut asked = [0; 512];
         let (length, from) = server.recv_from(&mut asked).await.expect("a question");
         let mut answer = answer(&asked[..length], SRV, &[]);
-        answer[2..4].copy_from_slice(&flags.to_be_bytes());
+        answer[2..4].copy_from_slice(&(RESPONSE | flags).to_be_bytes());
         server.send_to(&answer, from).await.expect("sent");
     }
 
@@ -471,6 +437,43 @@ mod tests {
             shown,
             ["10 5 m1._e._tcp.x.:2379", "20 5 m2._e._tcp.x.:2380"]
         );
+    }
+
+    #[tokio::test]
+    async fn response_to_another_query_is_ignored() {
+        let server = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+        let addresses = [server.local_addr().expect("bound")];
+        let serve = async {
+            let mut asked = [0; 512];
+            let (_, from) = server.recv_from(&mut asked).await.expect("a question");
+            let id = u16::from_be_bytes([asked[0], asked[1]]);
+            let respond = |id, name, kind, target: &[u8]| {
+                let record = [b"\0\x0a\0\x05\x09\x4b", target].concat();
+                answer(&question(id, name, kind).expect("a name"), SRV, &[&record])
+            };
+
+            let packets = [
+                respond(id ^ 1, "_e._tcp.x", SRV, b"\x02id\0"),
+                respond(id, "_e._tcp.y", SRV, b"\x04name\0"),
+                respond(id, "_e._tcp.x", PTR, b"\x04type\0"),
+                question(id, "_e._tcp.x", SRV).expect("a name"),
+                // Names match in any case.
+                respond(id, "_E._tcp.X", SRV, b"\x05right\0"),
+            ];
+            for packet in packets {
+                server.send_to(&packet, from).await.expect("sent");
+            }
+        };
+
+        let (records, ()) = tokio::join!(srv_records_from(&addresses, "_e._tcp.x"), serve);
+        assert_eq!(records.expect("an answer")[0].target, "right.");
+    }
+
+    #[test]
+    fn response_that_ends_within_a_record_still_matches_its_query() {
+        let asked = question(7, "_e._tcp.x", SRV).expect("a question");
+        let answer = answer(&asked, SRV, &[b"\0\x0a\0\x05\x09\x4b\x02m1\0"]);
+        assert!(responds_to(&answer[..answer.len() - 3], &asked));
     }
 
     #[test]
