@@ -6,19 +6,35 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::Arc;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType};
+use kv_base::os_text;
 use kv_runtime::blocking::blocking;
 use kv_runtime::task::detach;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::url::split_host_port;
+
 /// After this time, a caller uses the addresses from an earlier lookup.
 const SLOW_LOOKUP: Duration = Duration::from_millis(200);
 
-type Found = Result<Vec<SocketAddr>, Arc<io::Error>>;
+type Found = Result<Vec<SocketAddr>, LookupFailure>;
+
+/// Why a host has no address. The texts are those of Go.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum LookupFailure {
+    /// No name server has answered, which does not prove that the host is unknown.
+    #[error("Temporary failure in name resolution")]
+    Temporary,
+    #[error("no such host")]
+    UnknownHost,
+    /// A failure of this machine, such as a lack of file descriptors.
+    #[error("{0}")]
+    System(String),
+}
 
 #[derive(Default)]
 struct Host {
@@ -32,15 +48,40 @@ static HOSTS: Mutex<BTreeMap<String, Host>> = Mutex::new(BTreeMap::new());
 
 /// Returns the addresses of `host:port`.
 pub(crate) async fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
-    match host.parse() {
-        Ok(address) => Ok(vec![address]),
-        Err(_) => resolve_with(host, |host| Ok(host.to_socket_addrs()?.collect())).await,
+    if let Ok(address) = host.parse() {
+        return Ok(vec![address]);
     }
+
+    let invalid = |text| io::Error::new(io::ErrorKind::InvalidInput, text);
+    let (name, port) = split_host_port(host).ok_or_else(|| invalid("invalid socket address"))?;
+    let port = port.parse().map_err(|_| invalid("invalid port value"))?;
+    let name = name.to_string();
+    resolve_with(host, move || look_up(&name, port)).await
+}
+
+/// Asks the system's resolver. Blocks.
+fn look_up(name: &str, port: u16) -> Found {
+    let hints = AddrInfoHints {
+        socktype: SockType::Stream.into(),
+        ..AddrInfoHints::default()
+    };
+    let found = dns_lookup::getaddrinfo(Some(name), None, Some(hints));
+    let found = found.map_err(|error| match error.kind() {
+        LookupErrorKind::Again => LookupFailure::Temporary,
+        LookupErrorKind::System => LookupFailure::System(os_text(&error.into())),
+        _ => LookupFailure::UnknownHost,
+    })?;
+
+    let mut addresses = Vec::from_iter(found.flatten().map(|entry| entry.sockaddr));
+    for address in &mut addresses {
+        address.set_port(port);
+    }
+    Ok(addresses)
 }
 
 async fn resolve_with(
     host: &str,
-    look_up: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+    look_up: impl FnOnce() -> Found + Send + 'static,
 ) -> io::Result<Vec<SocketAddr>> {
     let (known, mut lookup) = {
         let mut hosts = HOSTS.lock();
@@ -58,26 +99,26 @@ async fn resolve_with(
         () = tokio::time::sleep(SLOW_LOOKUP), if known.is_some() => known.map(Ok),
     };
     let found = found.ok_or(io::ErrorKind::Interrupted)?;
-    found.map_err(|error| io::Error::new(error.kind(), error.to_string()))
+    found.map_err(io::Error::other)
 }
 
 fn start(
     host: String,
-    look_up: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+    look_up: impl FnOnce() -> Found + Send + 'static,
 ) -> watch::Receiver<Option<Found>> {
     let (result, lookup) = watch::channel(None);
     detach(
         "host lookup",
         blocking(move || {
             let start = Instant::now();
-            let mut found = look_up(&host).map_err(Arc::new);
+            let mut found = look_up();
 
             if let Some(entry) = HOSTS.lock().get_mut(&host) {
                 // After a slow failure, most likely no name server responds. A name that no longer exists is forgotten,
                 // because its address may be given to another server.
                 let is_slow = start.elapsed() > SLOW_LOOKUP;
                 if let Err(error) = &found
-                    && (is_slow || is_temporary(error))
+                    && (is_slow || matches!(error, LookupFailure::Temporary))
                     && let Some(known) = entry.known.take()
                 {
                     found = Ok(known);
@@ -89,12 +130,6 @@ fn start(
         }),
     );
     lookup
-}
-
-/// Returns true for `EAI_AGAIN`. The standard library keeps only its text, which is different with musl.
-fn is_temporary(error: &io::Error) -> bool {
-    let text = error.to_string();
-    text.ends_with("Temporary failure in name resolution") || text.ends_with("Try again")
 }
 
 #[cfg(test)]
@@ -110,12 +145,12 @@ mod tests {
     async fn last_address_is_used_while_the_name_server_fails() {
         const HOST: &str = "failing.test:1";
         let address = SocketAddr::from(([10, 0, 0, 1], 1));
-        let failure = |_: &str| Err(io::Error::other("Temporary failure in name resolution"));
+        let failure = || Err(LookupFailure::Temporary);
 
         resolve_with(HOST, failure)
             .await
             .expect_err("no address is known");
-        resolve_with(HOST, move |_| Ok(vec![address]))
+        resolve_with(HOST, move || Ok(vec![address]))
             .await
             .expect("an address");
         for _ in 0..2 {
@@ -134,7 +169,9 @@ mod tests {
             let (answer, answered) = mpsc::channel();
             (
                 answer,
-                resolve_with(HOST, move |_| answered.recv().map_err(io::Error::other)),
+                resolve_with(HOST, move || {
+                    answered.recv().or(Err(LookupFailure::UnknownHost))
+                }),
             )
         };
         let knows = |addresses| HOSTS.lock()[HOST].known.as_ref() == Some(addresses);

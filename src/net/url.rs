@@ -12,6 +12,8 @@ use std::{fmt, io};
 use kv_base::{LocalCause, Reason, os_text, reason};
 use kv_text::go;
 
+use crate::hosts::LookupFailure;
+
 const UNKNOWN_SCHEME: &str = "URL scheme must be http, https, unix, or unixs";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -113,14 +115,8 @@ impl Address {
 
     /// Describes a failed lookup or connection attempt as Go does. Returns `None` for other errors.
     pub fn dial_failure(&self, error: &io::Error) -> Option<String> {
-        // The standard library reports a failed lookup only as text.
-        let text = error.to_string();
-        if let Some(why) = text.strip_prefix("failed to lookup address information: ") {
-            let why = match why {
-                // A temporary DNS failure does not prove that the host is unknown, so do not report "no such host".
-                "Temporary failure in name resolution" => why,
-                _ => "no such host",
-            };
+        let cause = error.get_ref();
+        if let Some(why) = cause.and_then(|cause| cause.downcast_ref::<LookupFailure>()) {
             return Some(format!("dial tcp: lookup {}: {why}", self.host()));
         }
 
@@ -172,7 +168,7 @@ impl Url {
         {
             let (name, url) = item.split_once('=').unwrap_or((item, ""));
             if url.is_empty() {
-                return Err(reason!("empty URL given for {name:?}"));
+                return Err(reason!("empty URL given for {}", go::quote_text(name)));
             }
             members
                 .entry(name.to_string())
@@ -277,7 +273,7 @@ impl fmt::Display for Url {
 }
 
 /// Splits `host:port` and `[v6]:port`.
-fn split_host_port(address: &str) -> Option<(&str, &str)> {
+pub(crate) fn split_host_port(address: &str) -> Option<(&str, &str)> {
     if let Some(rest) = address.strip_prefix('[') {
         let (host, rest) = rest.split_once(']')?;
         return rest.strip_prefix(':').map(|port| (host, port));
@@ -399,8 +395,6 @@ mod tests {
 
     #[test]
     fn dial_errors_have_gos_text() {
-        let lookup =
-            |why: &str| io::Error::other(format!("failed to lookup address information: {why}"));
         let cases = [
             (
                 "http://a:1",
@@ -414,12 +408,12 @@ mod tests {
             ),
             (
                 "a:1",
-                lookup("Name or service not known"),
+                io::Error::other(LookupFailure::UnknownHost),
                 "dial tcp: lookup a: no such host",
             ),
             (
                 "a:1",
-                lookup("Temporary failure in name resolution"),
+                io::Error::other(LookupFailure::Temporary),
                 "dial tcp: lookup a: Temporary failure in name resolution",
             ),
             (
