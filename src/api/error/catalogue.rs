@@ -287,7 +287,8 @@ pub fn without_prefix(text: &str) -> &str {
 /// Formats a refusal as the cancel reason of a watch response: the text of a Go gRPC error, which clients match on.
 pub fn reason(error: ApiError) -> String {
     let (code, text) = error.wire();
-    format!("rpc error: code = {code:?} desc = {text}")
+    let code = super::CODE_NAMES[code as usize];
+    format!("rpc error: code = {code} desc = {text}")
 }
 
 impl ApiError {

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kv_base::os_text;
+use kv_text::go;
 use rustls::pki_types::CertificateDer;
 use x509_parser::oid_registry::OID_X509_EXT_SUBJECT_ALT_NAME;
 
@@ -61,10 +62,9 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> i
     }
 
     let why = failure.map(|error| format!(" ({})", os_text(&error)));
-    let hosts: Vec<String> = names.hosts.iter().map(|host| format!("{host:?}")).collect();
     let text = format!(
-        "tls: \"{remote}\" does not match any of DNSNames [{}]{}",
-        hosts.join(" "),
+        "tls: \"{remote}\" does not match any of DNSNames {}{}",
+        go::quote_list(&names.hosts),
         why.unwrap_or_default()
     );
     Err(io::Error::other(text))
@@ -96,6 +96,13 @@ pub(crate) fn names_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
         .split_once('.')
         .map(|(_, domain)| format!("*.{domain}"));
     has(host) || has(relative) || wildcard.as_deref().is_some_and(has)
+}
+
+/// Returns the host names and then the IP addresses that a certificate is for.
+pub(crate) fn listed_names(certificate: &CertificateDer<'_>) -> Vec<String> {
+    let names = Names::of(certificate).unwrap_or_default();
+    let addresses = names.addresses.iter().map(IpAddr::to_string);
+    names.hosts.into_iter().chain(addresses).collect()
 }
 
 fn is_label(text: &str) -> bool {

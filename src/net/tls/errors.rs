@@ -52,22 +52,6 @@ pub const MESSAGE_PARTS: [(Cause, &str); 12] = [
     (Cause::Closed, "error reading server preface"),
 ];
 
-/// webpki's errors for certificates that Go accepts, and their texts.
-const UNSUPPORTED: [(&str, &str); 3] = [
-    (
-        "CaUsedAsEndEntity",
-        "certificate is marked as a CA; issue it again with basicConstraints=CA:FALSE",
-    ),
-    (
-        "UnsupportedCertVersion",
-        "certificate has X.509 version 1; issue it again with an extension, such as subjectAltName",
-    ),
-    (
-        "UnsupportedCriticalExtension",
-        "certificate has an unsupported critical extension, such as policies; issue it again without the critical mark",
-    ),
-];
-
 /// A client's handshake has failed with this error.
 #[derive(Debug, thiserror::Error)]
 pub(crate) struct Handshake {
@@ -135,7 +119,7 @@ impl Cause {
                     Cause::ServerExpired
                 }
                 UnknownIssuer => Cause::ServerUntrusted,
-                NotValidForNameContext { presented, .. } if host_names(presented).is_empty() => {
+                NotValidForNameContext { presented, .. } if presented.is_empty() => {
                     Cause::ServerUnnamed
                 }
                 NotValidForNameContext { .. } => Cause::ServerMisnamed,
@@ -323,10 +307,21 @@ pub(crate) fn needs_advice(error: &io::Error) -> bool {
     }
 }
 
-/// webpki exposes these errors only as text.
+/// Returns the text for an error of webpki about a certificate that Go accepts.
 fn unsupported(error: &OtherError) -> Option<&'static str> {
-    let text = error.to_string();
-    Some(UNSUPPORTED.iter().find(|(name, _)| *name == text)?.1)
+    use webpki::Error::*;
+    Some(match error.0.downcast_ref()? {
+        CaUsedAsEndEntity => {
+            "certificate is marked as a CA; issue it again with basicConstraints=CA:FALSE"
+        }
+        UnsupportedCertVersion => {
+            "certificate has X.509 version 1; issue it again with an extension, such as subjectAltName"
+        }
+        UnsupportedCriticalExtension => {
+            "certificate has an unsupported critical extension, such as policies; issue it again without the critical mark"
+        }
+        _ => return None,
+    })
 }
 
 /// Describes a connection error.
@@ -388,7 +383,7 @@ fn certificate(error: &CertificateError, prefix: &str) -> String {
             expected,
             presented,
         } => {
-            let names = host_names(presented);
+            let names = presented.join(", ");
             let host = expected.to_str();
             if names.is_empty() {
                 format!("certificate is not valid for any names, but wanted to match {host}")
@@ -402,15 +397,6 @@ fn certificate(error: &CertificateError, prefix: &str) -> String {
     };
 
     format!("{prefix}{what}")
-}
-
-/// Lists the host names of a certificate. webpki formats each as `DnsName("name")`.
-fn host_names(presented: &[String]) -> String {
-    let names = presented.iter().filter_map(|name| {
-        let (_, name) = name.split_once('(')?;
-        Some(name.trim_end_matches(')').trim_matches('"'))
-    });
-    Vec::from_iter(names).join(", ")
 }
 
 fn date(time: UnixTime) -> String {
@@ -466,10 +452,7 @@ mod tests {
                 },
                 "has expired or is not yet valid: current time 1970-01-02T00:00:00Z is after 1970-01-01T00:00:00Z",
             ),
-            (
-                named(&["DnsName(\"b\")", "IpAddress(1.2.3.4)"]),
-                "is valid for b, 1.2.3.4, not a",
-            ),
+            (named(&["b", "1.2.3.4"]), "is valid for b, 1.2.3.4, not a"),
             (
                 named(&[]),
                 "is not valid for any names, but wanted to match a",

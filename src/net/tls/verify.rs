@@ -455,6 +455,21 @@ pub(crate) fn check_name(leaf: &Certificate<'_>, name: &ServerName<'_>) -> Resul
     match (verified, name) {
         // webpki ignores a wildcard before a single label, such as `*.etcd`.
         (Err(_), ServerName::DnsName(host)) if is_named(host.as_ref()) => Ok(()),
+        // webpki lists the certificate's names only in their `Debug` format.
+        (
+            Err(Error::InvalidCertificate(CertificateError::NotValidForNameContext {
+                expected,
+                ..
+            })),
+            _,
+        ) => {
+            let presented = address::listed_names(leaf);
+            Err(CertificateError::NotValidForNameContext {
+                expected,
+                presented,
+            }
+            .into())
+        }
         (verified, _) => verified,
     }
 }

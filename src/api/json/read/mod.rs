@@ -123,11 +123,9 @@ impl<'a> Reader<'a> {
         let start = self.start();
         let token = self.token()?;
         self.scalar(field.number(), &kind, token).ok_or_else(|| {
-            let kind = match kind {
-                Kind::Enum(_) => "enum".into(),
-                // `Debug` prints the name that a scalar type has in a `.proto` file.
-                scalar => format!("{scalar:?}"),
-            };
+            // Protobuf calls the type `int64` of a `.proto` file `TYPE_INT64`.
+            let kind = field.field_descriptor_proto().r#type().as_str_name();
+            let kind = kind.trim_start_matches("TYPE_").to_lowercase();
             let what = format!("invalid value for {kind} field {}:", field.json_name());
             self.token_error(start, &what, &[])
         })
