@@ -10,6 +10,7 @@ use kv_api::v3lockpb::{LockRequest, UnlockRequest};
 use kv_client::concurrency::compare;
 use kv_client::{Client, QueueEntry, Session};
 use kv_cmdline::Failure;
+use kv_text::go;
 
 use super::flags::Global;
 use super::keys::{KeyNames, random_bytes};
@@ -104,7 +105,10 @@ impl Stm {
         }
         if !["stm", "lock-client", "lock-rpc"].contains(&&*self.stm_locker) {
             let given = &self.stm_locker;
-            return Err(Failure::error(format!("unexpected stm locker {given:?}")));
+            return Err(Failure::error(format!(
+                "unexpected stm locker {}",
+                go::quote_text(given)
+            )));
         }
 
         let isolation = Isolation::parse(&self.isolation);

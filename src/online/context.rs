@@ -14,6 +14,7 @@ use kv_cmdline::{Exit, Failure, Format, Voice};
 use kv_output::{Render, RenderOptions, Reporter, TableStyle, render};
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::{Level, tool};
+use kv_text::go;
 use kv_text::quote_bytes_for_shell;
 
 use crate::flags::{GivenFlags, Globals, variable_name};
@@ -173,7 +174,8 @@ impl Context {
                 kv_client::discover(domain, name, globals.insecure_discovery).await?;
             for url in ignored {
                 kv_cmdline::remark(format_args!(
-                    "ignoring discovered insecure endpoint {url:?}"
+                    "ignoring discovered insecure endpoint {}",
+                    go::quote_text(&url)
                 ));
             }
 

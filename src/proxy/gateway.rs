@@ -15,6 +15,7 @@ use kv_net::dns;
 use kv_net::dns::SrvRecord;
 use kv_runtime::telemetry::raw;
 use kv_runtime::{notify_init, task};
+use kv_text::go;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tracing::{info, warn};
@@ -96,7 +97,7 @@ fn check(gateway: &Gateway) -> Result<Vec<String>, String> {
         let bare = bare.unwrap_or(given);
         let is_malformed = bare.is_empty() || bare.contains('/') || !bare.contains(':');
         if is_malformed {
-            return Err(format!("error parsing endpoint {given:?}"));
+            return Err(format!("error parsing endpoint {}", go::quote_text(given)));
         }
 
         let addresses =

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kv_base::{Fault, LocalCause, Reason, reason};
 use kv_net::Url;
 use kv_state::cluster;
+use kv_text::go;
 
 use crate::identity::Identity;
 use crate::log::entry::Peer;
@@ -50,8 +51,10 @@ impl InitialCluster {
     pub fn check(&self, name: &str) -> Result<&BTreeMap<String, Vec<Url>>, Reason> {
         let members = self.members()?;
         if !members.contains_key(name) {
-            let text =
-                format!("couldn't find local name {name:?} in the initial cluster configuration");
+            let text = format!(
+                "couldn't find local name {} in the initial cluster configuration",
+                go::quote_text(name)
+            );
             return Err(Reason::new(LocalCause::NameNotListed, text));
         }
 

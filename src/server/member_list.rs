@@ -15,6 +15,7 @@ use kv_net::{Dialer, Page, Url, tls};
 use kv_raft::Identity;
 use kv_raft::admission::{KnownMember, Reply, Roster};
 use kv_runtime::blocking::blocking;
+use kv_text::go;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tracing::warn;
@@ -390,7 +391,10 @@ fn find(name: &str, members: &Members, rows: &[Row], resolve: Resolve) -> Result
         }
     }
 
-    let text = format!("couldn't find local name {name:?} in the running cluster");
+    let text = format!(
+        "couldn't find local name {} in the running cluster",
+        go::quote_text(name)
+    );
     own.ok_or(Reason::new(LocalCause::NameNotListed, text))
 }
 

@@ -7,6 +7,7 @@ use clap::Args;
 use kv_cmdline::{Failure, Voice, about};
 use kv_offline::database::MemberTables;
 use kv_state::cluster::Cluster;
+use kv_text::go;
 use serde_json::json;
 use tracing::info;
 
@@ -53,7 +54,8 @@ impl Version {
     fn target(text: &str) -> Result<Version, Failure> {
         if text.matches('.').count() != 1 {
             return Err(Failure::args(format!(
-                "wrong target version format, expected \"X.Y\", got {text:?}"
+                "wrong target version format, expected \"X.Y\", got {}",
+                go::quote_text(text)
             )));
         }
 
@@ -62,7 +64,8 @@ impl Version {
             let wrong = text.split('.').find(|part| part.parse::<u64>().is_err());
             let wrong = wrong.unwrap_or_default();
             Failure::args(format!(
-                "failed to parse target version: strconv.ParseInt: parsing {wrong:?}: invalid syntax"
+                "failed to parse target version: strconv.ParseInt: parsing {}: invalid syntax",
+                go::quote_text(wrong)
             ))
         })?;
 

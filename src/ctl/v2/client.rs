@@ -129,7 +129,8 @@ impl Client {
             let (found, ignored) = discover(&domain, &name, allows_plain).await.map_err(fail)?;
             for url in ignored {
                 kv_cmdline::remark(format_args!(
-                    "ignoring discovered insecure endpoint {url:?}"
+                    "ignoring discovered insecure endpoint {}",
+                    go::quote_text(&url)
                 ));
             }
             endpoints = found;
@@ -232,7 +233,7 @@ impl Client {
                     // The body may have a password.
                     " -d ***".into()
                 } else {
-                    format!(" -d {:?}", ask.body)
+                    format!(" -d {}", go::quote_text(&ask.body))
                 };
                 kv_cmdline::remark(format_args!(
                     "Curl command: curl -X {} {url}{}{body}",

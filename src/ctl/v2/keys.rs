@@ -4,6 +4,7 @@ use std::io::Read;
 
 use http::Method;
 use kv_cmdline::Failure;
+use kv_text::go;
 use serde::{Deserialize, Serialize};
 
 use super::client::{Client, Error, HttpRequest, Reply, escape};
@@ -213,7 +214,10 @@ fn ttl(line: &Line) -> Result<String, Failure> {
     match ttl.parse::<i64>() {
         Ok(ttl) if ttl > 0 => Ok(format!("&ttl={ttl}")),
         Ok(_) => Ok(String::new()),
-        Err(_) => Err(fail(format!("invalid value {ttl:?} for flag -ttl"))),
+        Err(_) => Err(fail(format!(
+            "invalid value {} for flag -ttl",
+            go::quote_text(ttl)
+        ))),
     }
 }
 

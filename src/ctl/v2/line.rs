@@ -283,7 +283,8 @@ pub(crate) fn parse(words: Vec<String>) -> Result<Action, ParseError> {
             if !flag.takes_value && go::boolean(given).is_none() {
                 let name = written.name;
                 return Err(ParseError::Flag(format!(
-                    "invalid boolean value {given:?} for -{name}: parse error"
+                    "invalid boolean value {} for -{name}: parse error",
+                    go::quote_text(given)
                 )));
             }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use http::Method;
 use kv_cmdline::{Exit, Failure, say};
+use kv_text::go;
 use serde_json::{Value, json};
 
 use super::client::{Client, Error, HttpRequest, Member};
@@ -74,8 +75,11 @@ async fn add(client: &Client, name: &str, url: &str) -> Result<(), Failure> {
         })
         .collect();
 
-    say(format!("ETCD_NAME={name:?}"));
-    say(format!("ETCD_INITIAL_CLUSTER={:?}", cluster.join(",")));
+    say(format!("ETCD_NAME={}", go::quote_text(name)));
+    say(format!(
+        "ETCD_INITIAL_CLUSTER={}",
+        go::quote_text(&cluster.join(","))
+    ));
     say("ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
     Ok(())
 }

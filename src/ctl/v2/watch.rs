@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use kv_base::os_text;
 use kv_cmdline::Failure;
+use kv_text::go;
 use tokio::process::Command;
 
 use super::client::{Client, HttpRequest};
@@ -41,7 +42,10 @@ impl<'a> Changes<'a> {
         let after = match line.get("after-index") {
             None => 0,
             Some(text) => text.parse::<u64>().map_err(|_| {
-                let text = format!("invalid value {text:?} for flag -after-index");
+                let text = format!(
+                    "invalid value {} for flag -after-index",
+                    go::quote_text(text)
+                );
                 fail(text)
             })?,
         };
@@ -119,6 +123,12 @@ async fn execute(line: &Line, client: &Client) -> Result<(), Failure> {
 
         // Wait for each command, so that its output and effects follow the order of the changes.
         let ended = command.status().await;
-        ended.map_err(|error| fail(format!("exec: {program:?}: {}", os_text(&error))))?;
+        ended.map_err(|error| {
+            fail(format!(
+                "exec: {}: {}",
+                go::quote_text(&program),
+                os_text(&error)
+            ))
+        })?;
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
 use kv_api::error::{Detailed, Unlisted};
 use kv_api::method::{Method, is_service};
+use kv_text::go;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -107,7 +108,12 @@ fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> {
 
 /// Reads a `grpc-timeout` value such as `5S` or `100m`.
 pub fn timeout(value: &str) -> Result<Duration, String> {
-    let invalid = |what: &str| Err(format!("transport: timeout {what}: {value:?}"));
+    let invalid = |what: &str| {
+        Err(format!(
+            "transport: timeout {what}: {}",
+            go::quote_text(value)
+        ))
+    };
     let (digits, unit) = match value.len() {
         ..2 => return invalid("string is too short"),
         2..=9 => value.split_at_checked(value.len() - 1).unwrap_or_default(),
@@ -126,7 +132,8 @@ pub fn timeout(value: &str) -> Result<Duration, String> {
 
     if !digits.bytes().all(|b| b.is_ascii_digit()) {
         return Err(format!(
-            "strconv.ParseUint: parsing {digits:?}: invalid syntax"
+            "strconv.ParseUint: parsing {}: invalid syntax",
+            go::quote_text(digits)
         ));
     }
     let number: u64 = digits.parse().unwrap_or_default();

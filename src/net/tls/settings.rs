@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use kv_text::go;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 use rustls::{ALL_VERSIONS, CipherSuite, ProtocolVersion, SupportedProtocolVersion};
@@ -138,7 +139,10 @@ fn check_versions(min: &str, max: &str, suites: &[String]) -> Result<(usize, usi
             .iter()
             .position(|(known, _)| *known == name)
             .ok_or_else(|| {
-                format!("unexpected TLS version {name:?} (must be one of: TLS1.2, TLS1.3)")
+                format!(
+                    "unexpected TLS version {} (must be one of: TLS1.2, TLS1.3)",
+                    go::quote_text(name)
+                )
             }),
     };
 
@@ -166,7 +170,10 @@ fn limited(names: &[String], newest: usize) -> Result<CryptoProvider, String> {
     let is_valid = |name: &str| known(name) || is_weak(name) || TLS_1_3.contains(&name);
 
     if let Some(name) = names.iter().find(|name| !is_valid(name)) {
-        return Err(format!("unexpected TLS cipher suite {name:?}"));
+        return Err(format!(
+            "unexpected TLS cipher suite {}",
+            go::quote_text(name)
+        ));
     }
     if newest == 0 && !names.iter().any(|name| known(name)) {
         return Err(

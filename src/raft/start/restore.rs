@@ -22,6 +22,7 @@ use kv_storage::disk::RealDisk;
 use kv_storage::tables::Tables;
 use kv_storage::wal;
 use kv_storage::wal::Position;
+use kv_text::go;
 use tracing::info;
 
 use super::data_dir::{DataDir, LOST_AND_FOUND, member_dirs};
@@ -56,7 +57,10 @@ impl Restore {
 
         if !is_vacant(&self.data_dir) && !has_only_leftovers(&self.data_dir) {
             let dir = self.data_dir.display().to_string();
-            let text = format!("data-dir {dir:?} not empty or could not be read");
+            let text = format!(
+                "data-dir {} not empty or could not be read",
+                go::quote_text(&dir)
+            );
             let reason = Reason::new(LocalCause::DirectoryNotEmpty, text);
             return Err(Fault::Misconfigured(reason));
         }
@@ -65,7 +69,10 @@ impl Restore {
             && !has_only_leftovers(wal)
         {
             let wal = wal.display().to_string();
-            return Err(Fault::WrongFiles(format!("wal-dir {wal:?} exists")));
+            return Err(Fault::WrongFiles(format!(
+                "wal-dir {} exists",
+                go::quote_text(&wal)
+            )));
         }
 
         Ok(Planned {

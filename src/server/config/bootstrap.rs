@@ -5,6 +5,7 @@ use std::net::Ipv6Addr;
 
 use kv_base::{Reason, reason};
 use kv_net::Url;
+use kv_text::go;
 
 use super::{Config, FlagValues};
 
@@ -47,8 +48,20 @@ impl Config {
             .find(|(left, right)| left != right)
             .filter(|_| advertised.len() == listed.len())
             .map_or_else(
-                || format!("len({advertised:?}) != len({listed:?})").replace("\", \"", "\" \""),
-                |(left, right)| format!("resolved urls: {left:?} != {right:?}"),
+                || {
+                    format!(
+                        "len({}) != len({})",
+                        go::quote_list(&advertised),
+                        go::quote_list(&listed)
+                    )
+                },
+                |(left, right)| {
+                    format!(
+                        "resolved urls: {} != {}",
+                        go::quote_text(left),
+                        go::quote_text(right)
+                    )
+                },
             );
 
         let cluster = &self.initial_cluster;

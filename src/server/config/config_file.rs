@@ -11,6 +11,7 @@ use std::path::Path;
 
 use kv_base::{Reason, reason};
 use kv_cmdline::parse::closest;
+use kv_text::go;
 use serde_json::Value as Json;
 use tracing::warn;
 
@@ -348,7 +349,9 @@ fn text(name: &str, kind: Kind, given: &str) -> Result<Value, Reason> {
     }
 
     flags::parse_value(kind, given).map_err(|reason| match (name, kind) {
-        ("initial-cluster-state", _) => reason!("unexpected clusterState {given:?}"),
+        ("initial-cluster-state", _) => {
+            reason!("unexpected clusterState {}", go::quote_text(given))
+        }
         ("advertise-client-urls", _) => {
             reason.context("unexpected error setting up advertise-peer-urls")
         }

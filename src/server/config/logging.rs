@@ -2,13 +2,14 @@
 
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::rotation::Rotation;
+use kv_text::go;
 
 use super::FlagValues;
 
 /// An invalid logging configuration.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LogRefusal {
-    #[error("unrecognized level: {0:?}")]
+    #[error("unrecognized level: {}", go::quote_text(.0))]
     Level(String),
     #[error("{0}")]
     Flags(String),
@@ -20,7 +21,7 @@ pub(crate) fn logging(typed: &FlagValues) -> Result<telemetry::Options, LogRefus
     match typed.logger.as_str() {
         // `capnslog` was the default logger in etcd 3.4.
         "zap" | "capnslog" => {}
-        other => return refuse(&format!("unknown logger option {other:?}")),
+        other => return refuse(&format!("unknown logger option {}", go::quote_text(other))),
     }
 
     let outputs = typed.log_outputs.clone();

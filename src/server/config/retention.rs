@@ -24,7 +24,12 @@ impl Retention {
             "periodic" => true,
             "revision" => false,
             "" => return Err("undefined auto-compaction-mode".into()),
-            other => return Err(format!("unknown auto-compaction-mode {other:?}")),
+            other => {
+                return Err(format!(
+                    "unknown auto-compaction-mode {}",
+                    go::quote_text(other)
+                ));
+            }
         };
         if given.is_empty() {
             return Ok(Retention::Disabled);
@@ -43,12 +48,14 @@ impl Retention {
             _ => match (text::parse_duration_ns(given), go::parse_duration(given)) {
                 (Some(nanos), _) => nanos,
                 (None, Err(reason)) => return refuse(reason),
-                (None, Ok(_)) => return refuse(format!("time: invalid duration {given:?}")),
+                (None, Ok(_)) => {
+                    return refuse(format!("time: invalid duration {}", go::quote_text(given)));
+                }
             },
         };
 
         if nanos < 0 {
-            return refuse(format!("time: negative duration {given:?}"));
+            return refuse(format!("time: negative duration {}", go::quote_text(given)));
         }
         Ok(match nanos {
             0 => Retention::Disabled,

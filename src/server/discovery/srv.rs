@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use kv_net::dns::resolve;
 use kv_runtime::blocking::blocking;
+use kv_text::go;
 use tracing::info;
 
 use crate::config::Config;
@@ -72,7 +73,8 @@ fn check(config: &Config, members: &[(String, String)]) -> Result<(), String> {
     let Some((_, url)) = own.next() else {
         let name = &config.name;
         return Err(format!(
-            "cannot find local etcd member {name:?} in SRV records"
+            "cannot find local etcd member {} in SRV records",
+            go::quote_text(name)
         ));
     };
 

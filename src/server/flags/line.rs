@@ -79,7 +79,10 @@ fn parse_into(mut typed: FlagValues, args: &[String]) -> Result<Request, Refusal
     }
 
     match stray {
-        Some(word) => Err(Refusal::Stray(reason!("{word:?} is not a valid flag"))),
+        Some(word) => Err(Refusal::Stray(reason!(
+            "{} is not a valid flag",
+            go::quote_text(word)
+        ))),
         None if typed.version => Ok(Request::Version),
         None => Ok(Request::Run(Box::new(typed))),
     }

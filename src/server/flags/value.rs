@@ -117,7 +117,9 @@ pub(crate) fn parse_value(kind: Kind, given: &str) -> Result<Value, Reason> {
         }
         List => Value::List(list(given)),
         Choice(known) if known.contains(&given) => Value::Text(given.to_string()),
-        Choice(["write-only", ..]) => return Err(reason!("invalid value {given:?}")),
+        Choice(["write-only", ..]) => {
+            return Err(reason!("invalid value {}", go::quote_text(given)));
+        }
         Choice(_) => return Err("invalid value".into()),
         Origins if given == "*" => Value::List(vec!["*".to_string()]),
         Origins if given.is_empty() => Value::List(Vec::new()),

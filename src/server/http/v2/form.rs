@@ -72,7 +72,7 @@ impl Form {
         // etcd's error message quotes all parameter names except `prevExist` and `refresh`.
         let shown = match name {
             "prevExist" | "refresh" => name.to_string(),
-            name => format!("{name:?}"),
+            name => go::quote_text(name),
         };
         let refuse =
             || Refusal::of_request(Code::InvalidField, format!("invalid value for {shown}"));
@@ -84,7 +84,8 @@ impl Form {
         let Some(value) = self.get(name) else {
             return Ok(0);
         };
-        let refuse = |_| Refusal::of_request(code, format!("invalid value for {name:?}"));
+        let refuse =
+            |_| Refusal::of_request(code, format!("invalid value for {}", go::quote_text(name)));
         go::uint(value, 10).map_err(refuse)
     }
 }
@@ -119,7 +120,10 @@ pub(crate) fn decode(text: &str, plus: bool) -> Result<String, String> {
                     .and_then(|digits| u8::from_str_radix(digits, 16).ok());
                 let Some(byte) = byte else {
                     let shown = String::from_utf8_lossy(&after[..after.len().min(2)]);
-                    return Err(format!("invalid URL escape {:?}", format!("%{shown}")));
+                    return Err(format!(
+                        "invalid URL escape {}",
+                        go::quote_text(&format!("%{shown}"))
+                    ));
                 };
 
                 decoded.push(byte);
