@@ -286,6 +286,12 @@ fn fill_disk(filler: &Path) {
     while std::io::Write::write_all(&mut file, &[0; 1 << 12]).is_ok() {}
 }
 
+/// Deleting the file is not enough: a child that another test has just forked can hold it open.
+fn free_space_of(file: &Path) {
+    fs::write(file, "").expect("an empty file");
+    fs::remove_file(file).expect("a file");
+}
+
 async fn delete(server: &Server, key: Vec<u8>, range_end: Vec<u8>) -> DeleteRangeResponse {
     let request = DeleteRangeRequest {
         key,
@@ -375,7 +381,7 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
         compact(&server, deleted.header.expect("a header").revision).await;
         defragment(&server).await.expect("defragmented");
     });
-    fs::remove_file(&filler).expect("space again");
+    free_space_of(&filler);
     put_until(&server, true);
 }
 
@@ -401,7 +407,7 @@ fn member_exits_after_sigterm_although_its_last_flush_fails() {
     let log = server.log();
     assert!(log.to_lowercase().contains("no space left"), "{log}");
 
-    fs::remove_file(&filler).expect("space again");
+    free_space_of(&filler);
     server.restart();
     assert_eq!(count(&server), 10);
 }
@@ -442,7 +448,7 @@ fn joiner_with_a_nearly_full_disk_is_neither_ready_nor_listed_as_a_voter() {
         |page| page.contains("NO VOTE"),
     );
 
-    fs::remove_file(&filler).expect("space again");
+    free_space_of(&filler);
     joiner.wait_ready_or_end().expect("there is space");
     wait_for_voters(2);
 }
@@ -464,7 +470,7 @@ fn member_without_any_disk_space_waits_at_its_start() {
         || server.log(),
         |log| log.contains("this member waits for free space"),
     );
-    fs::remove_file(&filler).expect("space again");
+    free_space_of(&filler);
     server.wait_ready_or_end().expect("there is space");
     assert_eq!(count(&server), 100);
     put_until(&server, true);
@@ -525,7 +531,7 @@ fn follower_with_a_full_disk_restarts_and_catches_up() {
     put_until(&servers[0], true);
     assert_eq!(fill(&servers[0], 10, 20, 100).0, 10);
 
-    fs::remove_file(&filler).expect("space again");
+    free_space_of(&filler);
     put_until(&servers[2], true);
     assert_eq!(count(&servers[2]), 20);
 }
@@ -617,7 +623,7 @@ async fn damaged_member_serves_on_until_a_second_copy_fits() {
     small.logged("waits for space for a second copy").await;
     eventually("another key", async || get(small, 1).await).await;
     assert!(!small.log().contains("restarting this member"));
-    fs::remove_file(&filler).expect("a filler");
+    free_space_of(&filler);
     eventually("a repair", async || get(small, 0).await).await;
 }
 
@@ -650,9 +656,9 @@ fn start_that_cannot_write_its_certificate_can_be_repeated() {
     let page = filler.with_file_name("page");
     fs::write(&page, "x").expect("free space");
     fill_disk(&filler);
-    fs::remove_file(page).expect("a file");
+    free_space_of(&page);
     assert_refused(&mut server, &["cert.pem", "no space left"]);
 
-    fs::remove_file(&filler).expect("space again");
+    free_space_of(&filler);
     server.restart();
 }
