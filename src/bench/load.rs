@@ -331,7 +331,7 @@ impl Progress {
         recorders: Vec<(String, Recorder)>,
         forecast: Option<Arc<Forecast>>,
     ) {
-        for second in 1.. {
+        for second in 1..u64::MAX {
             tokio::time::sleep_until((start + Duration::from_secs(second)).into()).await;
             let elapsed = format!("{second:>4} s");
             let rates = terminal::last_second(&recorders, Instant::now());

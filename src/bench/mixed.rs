@@ -4,7 +4,6 @@
 //! put to event.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use futures_util::future::select_ok;
@@ -273,7 +272,7 @@ impl Workload {
         watcher: &mut Watcher,
         received: &Recorder,
         reached: watch::Sender<i64>,
-    ) -> kv_client::Result<Infallible> {
+    ) -> kv_client::Result<!> {
         let due = |kv: &KeyValue| {
             let nanos = u64::from_be_bytes(*kv.value.first_chunk()?);
             Some(self.start + Duration::from_nanos(nanos))

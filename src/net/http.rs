@@ -1,6 +1,5 @@
 //! Serves HTTP/1 or HTTP/2 on a connection. Detects the protocol from the first bytes.
 
-use std::convert::Infallible;
 use std::error::Error;
 use std::future::Future;
 use std::io;
@@ -79,7 +78,7 @@ pub trait DynService: Send + Sync {
         self: Arc<Self>,
         request: Request<RequestBody>,
         remote: Arc<Remote>,
-    ) -> Boxed<Result<Response<Body>, Infallible>>;
+    ) -> Boxed<Result<Response<Body>, !>>;
 
     fn is_probe(&self, request: &Request<RequestBody>) -> bool;
 }
@@ -89,7 +88,7 @@ impl<S: Service> DynService for S {
         self: Arc<S>,
         request: Request<RequestBody>,
         remote: Arc<Remote>,
-    ) -> Boxed<Result<Response<Body>, Infallible>> {
+    ) -> Boxed<Result<Response<Body>, !>> {
         Box::pin(async move { Ok(self.call(request, remote).await) })
     }
 

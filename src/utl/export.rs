@@ -64,7 +64,7 @@ impl Export {
             export::check_target(target)?;
         }
 
-        let wal_dir = Some(Path::new(&self.wal_dir)).filter(|_| !self.wal_dir.is_empty());
+        let wal_dir = (!self.wal_dir.is_empty()).then(|| Path::new(&self.wal_dir));
         let given = Path::new(&self.data_dir);
         let (data_dir, wal_dir) = dirs::own_dirs(given, wal_dir);
         let (member, wal, snap) = StoppedMember::dirs(&data_dir, wal_dir.as_deref());

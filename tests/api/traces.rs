@@ -1,6 +1,5 @@
 //! Distributed tracing: calls with a sampled `traceparent` header are exported to the collector.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -43,12 +42,12 @@ async fn collector() -> (u16, mpsc::UnboundedReceiver<Export>) {
                 let mut trailers = HeaderMap::new();
                 trailers.insert("grpc-status", HeaderValue::from_static("0"));
                 let empty = Frame::data(Bytes::from_static(&[0; 5]));
-                let frames = [Ok::<_, Infallible>(empty), Ok(Frame::trailers(trailers))];
+                let frames = [Ok::<_, !>(empty), Ok(Frame::trailers(trailers))];
                 let body = StreamBody::new(futures_util::stream::iter(frames));
                 let mut response = Response::new(body);
                 let kind = HeaderValue::from_static("application/grpc");
                 response.headers_mut().insert("content-type", kind);
-                Ok::<_, Infallible>(response)
+                Ok::<_, !>(response)
             }
         });
         let server = http2::Builder::new(TokioExecutor::new());

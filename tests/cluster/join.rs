@@ -198,7 +198,7 @@ struct Load {
 }
 
 async fn write(load: Arc<Load>) {
-    for number in 0_usize.. {
+    for number in 0..usize::MAX {
         let channels = load.channels.lock().clone();
         let mut kv = KvClient::new(channels[number % channels.len()].clone());
         let key = number.to_string().into_bytes();

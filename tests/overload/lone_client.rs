@@ -1,6 +1,5 @@
 //! A lone client that etcd serves in a container of some size is served by kv in the same container.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Buf;
@@ -296,7 +295,7 @@ async fn fifty_thousand_renewals_at_once_are_answered() {
     tokio::spawn(connection);
     let renewal = message::encode(&LeaseKeepAliveRequest { id: LEASE }, Encoding::Identity);
     let frames = std::iter::repeat_n(renewal.expect("a message"), RENEWALS);
-    let frames = frames.map(Frame::data).map(Ok::<_, Infallible>);
+    let frames = frames.map(Frame::data).map(Ok::<_, !>);
     let url = member.server.client_url() + Method::LeaseKeepAlive.path();
     let request = http::Request::post(url)
         .header("content-type", "application/grpc")

@@ -278,7 +278,7 @@ async fn thousands_of_connections_stay_within_the_container_and_remove_no_histor
     kv.compact(postponed).await.expect("accepted");
     let request = message::encode(&put("k", 50_000), Encoding::Identity).expect("a frame");
     let mut bytes = [preface(65_535), headers(1, "/etcdserverpb.KV/Put")].concat();
-    for part in request.chunks_exact(16_000) {
+    for part in request.as_chunks::<16_000>().0 {
         bytes.extend(frame(0, 0, 1, part));
     }
     // Each connection takes about 128 KiB, so together they would exceed the memory limit.

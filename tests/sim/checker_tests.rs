@@ -389,7 +389,7 @@ fn any_request(rng: &mut Rng, value: u64) -> Request {
             _ => Request::Get(key.into(), value as i64 / 4),
         },
         _ => {
-            let to = Some('g').filter(|_| rng.bool());
+            let to = rng.bool().then_some('g');
             Request::Get(Keys { from: key, to }, 0)
         }
     }

@@ -216,7 +216,7 @@ impl Admission<'_> {
                     info!("the cluster runs already, so this member joins it again");
                 }
                 // Damaged data was just read from the disk, so that is mounted.
-                let wait = Some(self.wait_for_disk).filter(|_| files != Files::Damaged);
+                let wait = (files != Files::Damaged).then_some(self.wait_for_disk);
                 let joiner = Arc::new(Newcomer::joiner(&known, connect));
                 let _listener = port.listen(Some(joiner.clone()))?;
                 let listed = known.own;

@@ -60,6 +60,7 @@ impl Purger {
         }
     }
 
+    #[expect(clippy::result_large_err, reason = "the error is openraft's")]
     async fn purge(&self) -> Result<(), Ended<Types>> {
         let log = self.node.log();
         let snapshot = snapshot_index(&self.node);

@@ -174,7 +174,7 @@ async fn snapshot_is_aborted_on_a_full_disk_and_accepted_with_space() {
     let node = Node::start(scratch.options(), environment).await;
     let node = node.expect("the member starts");
     // Put more data than one flush writes.
-    for value in [b'a', b'b', b'c'] {
+    for value in *b"abc" {
         fill(&node, value).await;
     }
     let receive = || node.installer().receive("2");
@@ -289,6 +289,7 @@ fn one_connection(node: &Node) -> (Links, DuplexStream) {
 }
 
 /// Sends a snapshot to member 2, as openraft does.
+#[expect(clippy::result_large_err, reason = "the error is openraft's")]
 async fn full_snapshot(
     node: &Node,
     links: Arc<Links>,

@@ -101,7 +101,7 @@ pub(crate) enum Claim {
 impl Claim {
     fn basic(value: &HeaderValue) -> Option<Claim> {
         let (kind, code) = value.to_str().ok()?.split_once(' ')?;
-        let code = Some(code).filter(|_| kind.eq_ignore_ascii_case("basic"))?;
+        let code = kind.eq_ignore_ascii_case("basic").then_some(code)?;
         let text = String::from_utf8(BASE64_STANDARD.decode(code).ok()?).ok()?;
         let (user, password) = text.split_once(':')?;
         Some(Claim::Basic {

@@ -62,7 +62,7 @@ fn split(url: &str) -> Option<(bool, &str, &str)> {
         _ => return None,
     };
     let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-    Some((secure, host, path)).filter(|_| !host.is_empty())
+    (!host.is_empty()).then_some((secure, host, path))
 }
 
 fn with_port(host: &str, secure: bool) -> String {

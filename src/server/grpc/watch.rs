@@ -285,7 +285,6 @@ async fn tick(ticker: &mut Option<Interval>) {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use bytes::Bytes;
     use futures_util::StreamExt;
@@ -307,7 +306,7 @@ mod tests {
         with_member("watch-arrivals", async |node, _| {
             let (client, sent) = mpsc::unbounded_channel();
             let sent = UnboundedReceiverStream::new(sent).map(http_body::Frame::data);
-            let body = StreamBody::new(sent.map(Ok::<_, Infallible>));
+            let body = StreamBody::new(sent.map(Ok::<_, !>));
             let body = Received::new(body, Method::Watch);
             let remote = Remote::new("127.0.0.1:1".into());
             let inbound = Inbound::new(body, Encoding::Identity, 1 << 20, &remote);

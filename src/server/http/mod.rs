@@ -104,7 +104,7 @@ impl Http {
     /// Creates the service for client addresses. Its JSON gateway passes calls to `grpc`.
     pub(crate) fn for_clients(member: Arc<Member>, grpc: Arc<Grpc>) -> Http {
         let gateway = Arc::new(Gateway::new(member.clone(), grpc));
-        let gateway = Some(gateway).filter(|_| member.config.enable_gateway);
+        let gateway = member.config.enable_gateway.then_some(gateway);
         Http {
             member,
             surface: Surface::Client,

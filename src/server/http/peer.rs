@@ -370,7 +370,6 @@ async fn promote(
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::future::ready;
 
     use hyper::server::conn::http1;
@@ -394,7 +393,7 @@ mod tests {
                 let respond = respond.clone();
                 let service = service_fn(move |request: Request<hyper::body::Incoming>| {
                     let response = respond(request.map(RequestBody::from));
-                    ready(Ok::<_, Infallible>(response))
+                    ready(Ok::<_, !>(response))
                 });
                 let served = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
                 served.with_upgrades().await.ok();

@@ -238,8 +238,9 @@ impl Group {
     pub(crate) fn seal(&mut self, number: u64) -> (&[u8], u32) {
         self.bytes.resize(self.len(), 0);
         let first = self.start / SECTOR as u64;
-        let count = self.bytes.len() / SECTOR;
-        for (i, sector) in self.bytes.chunks_exact_mut(SECTOR).enumerate() {
+        let (sectors, _) = self.bytes.as_chunks_mut::<SECTOR>();
+        let count = sectors.len();
+        for (i, sector) in sectors.iter_mut().enumerate() {
             seal_sector(sector, first + i as u64, number, (count - 1 - i) as u32);
         }
         (&self.bytes, self.chain)
@@ -474,7 +475,7 @@ mod tests {
         }
         let bytes = group.seal(41).0.to_vec();
         let count = bytes.len() / SECTOR;
-        for (i, sector) in bytes.chunks_exact(SECTOR).enumerate() {
+        for (i, sector) in bytes.as_chunks::<SECTOR>().0.iter().enumerate() {
             let written = Sector::Written {
                 group: 41,
                 following: (count - 1 - i) as u32,

@@ -53,8 +53,8 @@ pub fn salvage(dir: &Path, first: u64, scratch: &Path) -> Result<(Vec<Entry>, bo
 /// entries. Two valid sectors differ in at least six bits, so the checksum identifies it.
 fn corrected(mut segment: Vec<u8>) -> Vec<u8> {
     let is_corrupt = |sector: &[u8], index| classify(sector, index) == Sector::Corrupt;
-    let mut sectors = segment.chunks_exact_mut(SECTOR).zip(0..);
-    if let Some((sector, index)) = sectors.find(|(sector, index)| is_corrupt(sector, *index)) {
+    let mut sectors = segment.as_chunks_mut::<SECTOR>().0.iter_mut().zip(0..);
+    if let Some((sector, index)) = sectors.find(|(sector, index)| is_corrupt(*sector, *index)) {
         correct_by_trial(sector, |sector| !is_corrupt(sector, index));
     }
     segment

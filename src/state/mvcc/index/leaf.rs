@@ -401,7 +401,9 @@ impl<const N: usize> Leaf<N> {
 
         self.live &= (1 << cut) - 1;
         // Shrinking to half of the size would not free any memory: the allocator keeps the block.
-        self.entries = self.entries.drain(..).collect();
+        let mut smaller = Vec::with_capacity(self.entries.len());
+        smaller.append(&mut self.entries);
+        self.entries = smaller;
         self.lay_out(&mut keys, 0);
         right
     }

@@ -358,9 +358,9 @@ impl<const N: usize> Node<N> {
             }
             Node::Inner(inner) => {
                 let (first, last) = inner.children(span);
-                for index in first..=last {
+                for (index, child) in inner.children.iter().enumerate().take(last + 1).skip(first) {
                     let span = span.of(index, first, last);
-                    inner.children[index].export(span, revision, buffer, visit)?;
+                    child.export(span, revision, buffer, visit)?;
                 }
             }
         }
