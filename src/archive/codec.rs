@@ -10,6 +10,8 @@
 //! Each object has its own key, which HKDF derives from the random salt. So the nonce can be the chunk's number and a
 //! mark for the last chunk. The object's name is authenticated too. A renamed, shortened or reordered object therefore
 //! fails to decrypt.
+//!
+//! A crate for encrypted streams, such as `age`, would add a second crypto library.
 
 use std::io::{self, BufRead, Read, Write};
 use std::path::Path;

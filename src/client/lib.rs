@@ -18,6 +18,8 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! The crate `etcd-client` is not used, because it does not resume a watch after a lost connection.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

@@ -1,4 +1,6 @@
 //! The flag syntax of Go's `flag` package, which the server and the v2 commands of etcdctl use.
+//!
+//! clap does not accept a long flag with one dash, such as `-name`.
 
 /// A flag as it was typed: `-name`, `--name` or either with `=value`.
 pub struct GoFlag<'a> {

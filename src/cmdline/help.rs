@@ -2,6 +2,8 @@
 //!
 //! If a program has an `options` command, its help lists global flags only there, groups the root commands, and starts
 //! with the command's description. Otherwise, help is the usage with plain lists of commands and flags.
+//!
+//! clap's help templates cannot change the layout of a flag's line.
 
 use std::ffi::OsString;
 use std::process::ExitCode;

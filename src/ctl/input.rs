@@ -1,4 +1,6 @@
 //! Reads user input: lines, words and passwords.
+//!
+//! Words are not split by `shlex`, because etcdctl accepts Go's escapes in double quotes, such as `\x00`.
 
 use std::io::BufRead;
 

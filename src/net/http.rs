@@ -1,4 +1,6 @@
 //! Serves HTTP/1 or HTTP/2 on a connection. Detects the protocol from the first bytes.
+//!
+//! The detection in `hyper-util` does not recognize a TLS handshake.
 
 use std::error::Error;
 use std::future::Future;

@@ -2,6 +2,8 @@
 //!
 //! A listener needs a complete [`Url`], which is validated strictly. A client endpoint may omit the scheme, and its
 //! errors only appear when it is dialed: see [`Address::read`].
+//!
+//! The `url` crate drops a default port and adds the path `/`, but etcd requires the port and rejects a path.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

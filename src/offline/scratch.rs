@@ -1,4 +1,6 @@
 //! Temporary directories. They hold unencrypted data, so only their owner can read them.
+//!
+//! The crate `tempfile` never removes the directory of a killed process, but here the next process does.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;

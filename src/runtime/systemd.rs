@@ -1,4 +1,6 @@
 //! Readiness notification for systemd services with `Type=notify`.
+//!
+//! The notification is one datagram, which is too little code to add the crate `sd-notify`.
 
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 

@@ -2,6 +2,8 @@
 //!
 //! At a terminal, a table fits the width. `…` ends a shortened cell, and ends the heading if columns are dropped. In a
 //! pipe, nothing is cut. Every cell is escaped, because keys, values and names come from other clients.
+//!
+//! comfy-table cannot drop columns to fit the width, or draw rows as they arrive.
 
 use std::fmt::Write;
 use std::iter::repeat_n;

@@ -1,4 +1,6 @@
 //! Go-compatible parsing and formatting: quoted strings, numbers, booleans, durations and CSV.
+//!
+//! Crates such as `csv` and `humantime` accept other input than Go, and lack the error texts that etcd prints.
 
 use std::time::Duration;
 

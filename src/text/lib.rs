@@ -1,4 +1,6 @@
 //! Text forms that etcd prints and parses: durations in Go's notation, sizes in units of 1000.
+//!
+//! jiff and `humantime` print other forms, such as `1h 30m` for Go's `1h30m0s`.
 
 pub mod go;
 pub mod secrets;

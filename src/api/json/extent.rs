@@ -1,4 +1,6 @@
 //! Finds the end of a JSON value in text that arrives in chunks.
+//!
+//! `serde_json` cannot pause at the end of a chunk, so it would parse a long value again for each chunk.
 
 /// Finds the end of one JSON value. It does not validate the syntax; the parser does that later.
 #[derive(Debug, Default)]

@@ -1,4 +1,6 @@
 //! Reads and writes the protobuf wire format field by field, without generated types.
+//!
+//! prost needs the length of a nested message before its content, but the JSON parser knows it only afterwards.
 
 use bytes::Buf;
 use prost::encoding;

@@ -1,4 +1,6 @@
 //! Writes messages as JSON like etcd's gateway: 64-bit numbers as strings, enums by name, unset fields omitted.
+//!
+//! `prost-reflect` and `pbjson` need the whole decoded message, but this code converts the encoded bytes piece by piece.
 
 use std::fmt::Write;
 

@@ -2,6 +2,8 @@
 //!
 //! Every endpoint has a [`Node`] that keeps it connected. Calls use the best-ranked connections round-robin, and wait
 //! if no connection is ready. `channel/calls.rs` sends and retries the calls.
+//!
+//! tonic's own balancer cannot prefer the leader or the nearest server.
 
 mod calls;
 mod probe;

@@ -2,6 +2,8 @@
 //!
 //! Commands, flags and fixed values come from the clap definitions. For placeholders in a usage line, such as `<key>`
 //! or `<leaseID>`, a callback supplies the candidates. [`shells`] implements the protocol of each shell.
+//!
+//! `clap_complete` supports such callbacks only as an unstable feature, and does not answer cobra's scripts.
 
 pub mod keys;
 pub mod shells;

@@ -2,6 +2,8 @@
 //!
 //! A shell's script only passes the line to the program: `NAME __words SHELL LINE`. All logic is in the program, so it
 //! is the same for every shell and can be tested without a shell.
+//!
+//! The line is not split by `shlex`, because that crate rejects the open quote of an unfinished word.
 
 use super::Candidate;
 

@@ -1,4 +1,6 @@
 //! Parses the command line of etcdctl v2. Flags can be in any position, with one or two dashes.
+//!
+//! clap does not accept a long flag with one dash.
 
 use std::fmt::Write;
 

@@ -12,6 +12,8 @@
 //! ```
 //!
 //! The position of a key is relative to its element. The value follows the key.
+//!
+//! The crates `nut` and `bbolt-rs` need a stored freelist, which etcd's files do not have.
 
 pub(crate) mod read;
 pub(crate) mod write;

@@ -2,6 +2,8 @@
 //!
 //! A message that arrives in one HTTP/2 frame is decoded from that buffer, and a response is sent as one buffer. Memory
 //! is allocated for the bytes received, never for the length that a client announces.
+//!
+//! tonic's codec reserves the announced length at once, and rejects a large message with another code than etcd.
 
 use std::io;
 use std::io::{Read, Write};

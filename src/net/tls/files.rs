@@ -1,4 +1,6 @@
 //! Reads certificates, keys and revocation lists from files, with the error texts of Go's TLS library.
+//!
+//! Revocation lists are not passed to webpki, because it checks their issuer and signature, which etcd ignores.
 
 use std::collections::HashSet;
 use std::sync::Arc;

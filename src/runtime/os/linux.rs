@@ -1,4 +1,6 @@
 //! The Linux side: `/proc`, cgroups, and the system calls that only Linux has.
+//!
+//! `sysinfo` is not used here, because it ignores the cgroup limit `memory.high`.
 
 use std::fs::{File, read_to_string};
 use std::future::pending;

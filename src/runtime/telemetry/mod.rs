@@ -3,6 +3,8 @@
 //! Each line is a JSON object with `level`, `ts`, `logger` (if any), `caller`, `msg`, and then the event's fields in
 //! order. The `console` format is tab-separated instead. Lines go to standard error until [`configure`] sets other
 //! outputs. After 100 repetitions of a message within one second, only every 100th is written.
+//!
+//! `tracing-subscriber` has neither these formats nor this sampling.
 
 mod line;
 mod queue;

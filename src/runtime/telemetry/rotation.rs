@@ -1,5 +1,7 @@
 //! Log rotation. A full log file is renamed with a timestamp. These backups are compressed and deleted as configured.
 //! File names and rules are the same as in etcd.
+//!
+//! The crate `file-rotate` puts the timestamp after the file's extension, but etcd puts it before.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;

@@ -1,4 +1,6 @@
 //! Log outputs, and sampling of repeated messages.
+//!
+//! `tracing-journald` sends each field separately, but etcd sends the whole line as the journal's `MESSAGE`.
 
 use std::fs::{File, OpenOptions};
 use std::io;

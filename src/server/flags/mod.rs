@@ -12,6 +12,8 @@
 //! | `line`, `environment` | the sources of values; for files, see [`crate::config::config_file`] |
 //! | `port` | the shorthand `--port` |
 //! | `help` | the output of `--help` |
+//!
+//! clap does not accept a long flag with one dash, and has other error messages than Go.
 
 mod environment;
 mod former;

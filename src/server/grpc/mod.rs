@@ -2,6 +2,8 @@
 //!
 //! A unary call is received, authorised, decoded, run and encoded here. `streams.rs` does the same for the other calls.
 //! Each service is a file of plain functions.
+//!
+//! tonic's server is not used, because it copies each response, so watchers could not share encoded events.
 
 mod auth;
 pub(crate) mod call_metrics;

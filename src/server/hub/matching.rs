@@ -1,6 +1,8 @@
 //! Finds the watchers of a key. Single keys are in a hash map, ranges in an interval tree.
 //!
 //! `core/mod.rs` decides whether a watcher is synced.
+//!
+//! The interval tree of the crate `iset` needs bounds that are `Copy`, so it cannot own keys.
 
 use std::collections::{BTreeSet, HashMap};
 

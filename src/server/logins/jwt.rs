@@ -2,6 +2,8 @@
 //!
 //! The keys are read once, at startup. The header of a token never selects the algorithm or the key. Verified tokens
 //! are cached, because verifying a signature costs more than most requests.
+//!
+//! The crate `jsonwebtoken` lacks ES512, which etcd accepts.
 
 use std::collections::HashMap;
 use std::fs;

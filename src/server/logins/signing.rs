@@ -1,4 +1,6 @@
 //! The signature algorithms of JSON web tokens, with keys from PEM files as OpenSSL and Go write them.
+//!
+//! They are called directly in aws-lc, because the crate `jsonwebtoken` lacks ES512.
 
 use aws_lc_rs::error::KeyRejected;
 use aws_lc_rs::rand::SystemRandom;

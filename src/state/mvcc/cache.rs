@@ -3,6 +3,8 @@
 //! [`Cache`] is a ring of equal chunks. Values are appended when they are written. When the budget is used up, the
 //! oldest chunk is evicted. A handle is a position among all bytes that were ever appended. An old handle is therefore
 //! a cache miss, and never points at the value of another key.
+//!
+//! A cache crate such as `quick_cache` would need a hash table entry for each value, but here the index has the handle.
 
 use std::collections::VecDeque;
 

@@ -12,6 +12,8 @@
 //! not grow with the log.
 //!
 //! A simulation has no writer thread: see [`kv_runtime::Worker`].
+//!
+//! The crate `raft-log` 0.4 does not reuse its files, so each of its syncs must also store a new file size.
 
 mod index;
 mod record;

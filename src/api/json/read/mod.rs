@@ -3,6 +3,8 @@
 //! Field names may be in snake case or camel case. Unknown fields, unknown enum names and `null` values are skipped.
 //! Numbers may be quoted, and bytes may use any base64 variant. Duplicate fields and nesting beyond [`MAX_NESTING`] are
 //! errors. Error messages match those of Go's `encoding/json` and `protojson`.
+//!
+//! The JSON support of `prost-reflect` has other error messages, and builds a tree of values before it encodes them.
 
 use std::borrow::Cow;
 

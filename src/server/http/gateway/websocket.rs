@@ -1,5 +1,7 @@
 //! Gateway calls over WebSockets, which let a browser use bidirectional streams. Each message from the client is
 //! appended to the request body, and each line of the response is sent as a message.
+//!
+//! tungstenite does only the framing, because its handshake has other error texts than etcd.
 
 use std::pin::pin;
 use std::sync::Arc;

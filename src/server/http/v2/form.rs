@@ -1,4 +1,6 @@
 //! Parses parameters like Go's `ParseForm`: first from the body, then from the query.
+//!
+//! `form_urlencoded` accepts invalid escapes and semicolons, which Go rejects.
 
 use http::{Method, header};
 use kv_state::v2::{Code, Refusal};

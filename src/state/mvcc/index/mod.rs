@@ -14,6 +14,8 @@
 //! Invariants:
 //! - The versions of a key are added in revision order.
 //! - At each uncompacted revision, the count of a range equals the number of keys that a walk visits.
+//!
+//! `BTreeMap` and counted maps such as `indexset` cannot count the keys of a range at a past revision.
 
 mod blocks;
 mod build;
