@@ -140,7 +140,7 @@ class Callgrind(Server):
         words.append("--fair-sched=yes")
         return [*words, *super().command()]
 
-    def executed(self):
+    def executed(self, has_requests=False):
         """Instructions since the last time, and calls of the allocator by whoever."""
         known = set(self.directory.glob("out.*"))
         subprocess.run(["callgrind_control", "--dump", str(self.pid)], check=True, capture_output=True)
@@ -149,6 +149,8 @@ class Callgrind(Server):
             assert time.perf_counter() < deadline, "callgrind wrote no dump"
             time.sleep(0.05)
         text = new.pop().read_text()
+        if has_requests:
+            check_names(text)
         return instructions(text), allocations(text)
 
 
@@ -156,9 +158,9 @@ ALLOCATE = re.compile(r"mi_(malloc|zalloc|calloc|realloc|rezalloc)\w*$")
 # Rust calls mimalloc through these functions, unless they are inlined.
 RUST_ALLOCATE = re.compile(r".*__rust_(alloc|alloc_zeroed|realloc)$")
 # A turn ends after a millisecond of work, so a slower machine has more turns for each request.
-BY_THE_CLOCK = "kv_overload::turns::Turns::wait"
+BY_THE_CLOCK = "<kv_overload::turns::Turns>::wait"
 # Runs once for each turn, when the task that starts it ends.
-TURN_STARTED = re.compile(r"core::ptr::drop_in_place<.*Turns::dispatch")
+TURN_STARTED = re.compile(r"core::ptr::drop_glue::<.*Turns>::dispatch")
 # The slope of a get's instructions against its turns. Most of them are in tokio, so no function has them all.
 TURN_INSTRUCTIONS = 4500
 
@@ -180,6 +182,13 @@ def calls(text):
             callee = name(line[4:])
         elif line.startswith("calls="):
             yield caller, callee, int(line[6:].split()[0])
+
+
+def check_names(text):
+    """Fails if the compiler names the functions of a turn differently. Their cost would then count as that of a request."""
+    callees = {callee for _, callee, _ in calls(text)}
+    similar = [name for name in callees if "Turns" in name]
+    assert BY_THE_CLOCK in callees and any(map(TURN_STARTED.match, callees)), f"update the names in guards.py: {similar}"
 
 
 def instructions(text):
@@ -206,7 +215,7 @@ def phase(server, channel, method, messages):
     begun = time.perf_counter()
     channel.pipeline(wire.KV + method, messages, in_flight=1)
     seconds = time.perf_counter() - begun
-    busy = server.executed()
+    busy = server.executed(has_requests=True)
     time.sleep(1)
     idle = server.executed()
     return [(b - i * seconds) / len(messages) for b, i in zip(busy, idle)]
