@@ -1,7 +1,7 @@
 # Builds the container image with Docker, from the top of the repository: docker build -f packaging/Dockerfile -t kv .
 # `make dist` needs no Docker. The image contains only the binary, its etcd names and the data directory. See
 # docs/guides/containers.md.
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN make build PROFILE=dist \
