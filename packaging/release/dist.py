@@ -4,6 +4,7 @@
 import argparse
 import hashlib
 import os
+import platform
 import re
 import shutil
 import struct
@@ -50,7 +51,8 @@ def release_notes(version, etcd_version):
 def compile_binary(cpu):
     """Returns the path of the binary, and the version of the glibc in it."""
     subprocess.run(["packaging/release/compile", cpu], check=True)
-    macros = output(f"{cpu}-linux-gnu-gcc", "-E", "-P", "-include", "features.h", "-", input="__GLIBC__ __GLIBC_MINOR__")
+    compiler = "cc" if cpu == platform.machine() else f"{cpu}-linux-gnu-gcc"
+    macros = output(compiler, "-E", "-P", "-include", "features.h", "-", input="__GLIBC__ __GLIBC_MINOR__")
     return Path(f"target/compile/{cpu}-unknown-linux-gnu/dist/kv"), ".".join(macros.split()[-2:])
 
 
