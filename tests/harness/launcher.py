@@ -10,6 +10,7 @@ import subprocess
 import time
 import urllib.request
 from pathlib import Path
+from urllib.error import HTTPError
 
 # Seconds to wait for a condition. Only a failing test waits this long.
 TIMEOUT = 120
@@ -95,7 +96,9 @@ def until(check, timeout=None):
             result = check()
             assert result, "the condition is still false"
             return result
-        except (AssertionError, OSError):
+        except (AssertionError, OSError) as error:
+            if isinstance(error, HTTPError):
+                error.close()
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.05)
