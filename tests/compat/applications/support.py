@@ -44,7 +44,8 @@ def create_certificates():
         return ["--cluster-key-file=cluster.key"]
     # etcd has no cluster key. Its members share the client's certificate.
     create = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes".split()
-    run(*create, "-subj", "/O=ca", "-keyout", "ca.key", "-out", "ca.crt")
+    # Python rejects a CA without a key usage.
+    run(*create, "-subj", "/O=ca", "-addext", "keyUsage=keyCertSign", "-keyout", "ca.key", "-out", "ca.crt")
     run(*create, "-subj", "/O=app", "-keyout", "app.key", "-out", "app.crt", "-CA", "ca.crt", "-CAkey", "ca.key",
         "-addext", "basicConstraints=CA:FALSE", "-addext", "subjectAltName=IP:10.0.0.1,IP:10.0.0.2,IP:10.0.0.3")
     return ["--cert-file=app.crt", "--key-file=app.key", "--trusted-ca-file=ca.crt", "--client-cert-auth", "--peer-auto-tls"]
