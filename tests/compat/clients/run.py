@@ -36,8 +36,10 @@ def prepare(language, out):
         run("go", "build", "-o", out / "client", ".", cwd=source)
         return [out / "client"]
     if language == "java":
-        jars = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
-        run("mvn", "-q", "-B", "-f", source / "pom.xml", jars, f"-DoutputDirectory={out}")
+        jars = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies"
+        # The class path must not keep the jars of an earlier version.
+        shutil.rmtree(out)
+        run("mvn", "-q", "-B", "-f", source / "pom.xml", "validate", jars, f"-DoutputDirectory={out}")
         return ["java", "-cp", f"{out}/*", source / "Main.java"]
     if language == "node":
         for name in ["package.json", "package-lock.json", "main.js"]:
