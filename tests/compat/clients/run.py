@@ -44,7 +44,7 @@ def prepare(language, out):
     if language == "node":
         for name in ["package.json", "package-lock.json", "main.js"]:
             shutil.copy(source / name, out)
-        run("npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", cwd=out)
+        run("npm", "ci", "--engine-strict", "--ignore-scripts", "--no-audit", "--no-fund", cwd=out)
         return ["node", out / "main.js"]
     if language == "python":
         python = out / "bin/python"
