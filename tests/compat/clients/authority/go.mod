@@ -1,6 +1,7 @@
+// The test needs this old client and its gRPC, because they send an invalid :authority. Do not update them.
 module kv/authority
 
-go 1.26.0
+go 1.27.0
 
 require (
 	go.etcd.io/etcd/client/pkg/v3 v3.5.0
