@@ -14,6 +14,7 @@ from steps import run_steps, wait
 from writer import Writer
 
 GUIDE = "guides/kubernetes.md"
+# The test upgrades from this version to the next minor one.
 OLD_VERSION = "1.33.4"
 # The same image, under the tag of a later release.
 NEXT_IMAGE = re.sub("_kv.*", "_kv99.0.0", IMAGE)

@@ -10,6 +10,7 @@ import subprocess
 import files
 from guide import IMAGE
 
+# conda-forge has no later version.
 VERSION = "1.34.3"
 COMPONENTS = ["kube-apiserver", "kube-controller-manager", "kube-scheduler"]
 SETTINGS = "/repository/tests/deploy/node"

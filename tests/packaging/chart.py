@@ -27,6 +27,7 @@ from launcher import ISOLATED, TIMEOUT, launch, run, until
 CHART = ROOT / "packaging/chart"
 PLAIN = ROOT / "packaging/statefulset.yaml"
 FIELDS = ROOT / "tests/packaging/kubernetes.txt"
+# The oldest and the latest Kubernetes for which kubernetes-validate has schemas.
 VERSIONS = ["1.25", "1.37"]
 HEAD = """\
 # Three members with TLS, in the namespace `default`:
