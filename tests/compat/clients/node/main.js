@@ -3,7 +3,7 @@ const { Etcd3 } = require('etcd3');
 
 async function main() {
   const etcd = new Etcd3({
-    hosts: 'https://127.0.0.1:2379',
+    hosts: 'https://localhost:2379',
     auth: { username: 'app', password: 'secret' },
     credentials: {
       rootCertificate: readFileSync('ca.crt'),
