@@ -142,6 +142,37 @@ jobs:
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: make test-compat SUITE=${{ matrix.suite }}
 
+  newest-rust:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        toolchain: [stable, beta]
+    env:
+      RUSTUP_TOOLCHAIN: ${{ matrix.toolchain }}
+    steps:
+      - uses: actions/checkout@v7
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: make build test
+
+  dist:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
+        with: {python-version-file: .python-version}
+      - uses: mamba-org/setup-micromamba@v3
+        with: {micromamba-version: 2.9.0-0}
+      - *gcc
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: sudo apt-get update && sudo apt-get install -y rpm
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - run: make dist test-packaging SUITE=dist ARCHS=amd64
+
   other-systems:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
