@@ -63,7 +63,7 @@ func startServers(dir, program string, below *members, compaction time.Duration)
 		await(name, func() error { return probe(trust, url+"/readyz") })
 		clients = append(clients, value(kubernetes.NewForConfig(&rest.Config{
 			Host: url, TLSClientConfig: files, QPS: -1, Timeout: 0,
-			ContentConfig: rest.ContentConfig{ContentType: "application/vnd.kubernetes.protobuf"},
+			ContentType: "application/vnd.kubernetes.protobuf",
 		})))
 	}
 	return clients

@@ -62,7 +62,7 @@ func newLoad(clients []*kubernetes.Clientset, count int) *load {
 	for i := range namespaces {
 		name := fmt.Sprintf("load-%d", i)
 		value(clients[0].CoreV1().Namespaces().Create(within(time.Minute),
-			&corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: name}}, metav1.CreateOptions{}))
+			&corev1.Namespace{Name: name}, metav1.CreateOptions{}))
 	}
 	for i := range count {
 		o := &object{namespace: fmt.Sprintf("load-%d", i%namespaces), name: fmt.Sprintf("object-%06d", i)}
@@ -169,7 +169,7 @@ func send(client *kubernetes.Clientset, o *object, text string) (*corev1.ConfigM
 	}
 	if o.stored == nil {
 		return maps.Create(within(10*time.Second), &corev1.ConfigMap{
-			ObjectMeta: metav1.ObjectMeta{Name: o.name}, Data: map[string]string{"text": text},
+			Name: o.name, Data: map[string]string{"text": text},
 		}, metav1.CreateOptions{})
 	}
 	next := o.stored.DeepCopy()

@@ -75,7 +75,7 @@ func scrape(t *testing.T, text string) (types map[string]string, samples map[str
 	t.Helper()
 	types, samples = map[string]string{}, map[string]float64{}
 	help := map[string]bool{}
-	for _, line := range strings.Split(strings.TrimSuffix(text, "\n"), "\n") {
+	for line := range strings.SplitSeq(strings.TrimSuffix(text, "\n"), "\n") {
 		switch {
 		case strings.HasPrefix(line, "# HELP "):
 			name := strings.Fields(line)[2]
@@ -140,7 +140,7 @@ func TestMetricsAreWellFormedAndTyped(t *testing.T) {
 			etcd_disk_backend_defrag_duration_seconds etcd_disk_backend_snapshot_duration_seconds etcd_mvcc_hash_duration_seconds
 			etcd_mvcc_hash_rev_duration_seconds etcd_debugging_lease_ttl_total etcd_snap_fsync_duration_seconds`,
 	} {
-		for _, name := range strings.Fields(names) {
+		for name := range strings.FieldsSeq(names) {
 			Equal(t, "type of "+name, types[name], kind)
 		}
 	}
