@@ -11,7 +11,7 @@ from support import SETTINGS, TIMEOUT, Cluster, expect, launch, until
 FLAGS = shlex.split(SETTINGS["mooncake"])
 URL = FLAGS[-1].replace("--etcd_endpoints=", "etcd://")
 # The wheel lacks some shared libraries, and does not choose a loopback address by itself.
-ENVIRONMENT = os.environ | {"LD_LIBRARY_PATH": f"{sys.prefix}/../conda/lib", "MC_TCP_BIND_ADDRESS": "127.0.0.1"}
+ENVIRONMENT = os.environ | {"LD_LIBRARY_PATH": f"{sys.prefix}/lib", "MC_TCP_BIND_ADDRESS": "127.0.0.1"}
 
 
 def start_master(port):
