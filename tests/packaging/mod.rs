@@ -8,3 +8,4 @@ mod layers;
 mod manifest;
 #[cfg(target_env = "gnu")]
 mod static_binary;
+mod toolchains;
