@@ -212,6 +212,11 @@ impl Database {
             }
             (bucket::META, key::TERM | key::CONF_STATE | key::STORAGE_VERSION)
             | (bucket::CLUSTER, key::CLUSTER_VERSION | key::DOWNGRADE) => {}
+            (bucket::CLUSTER, key::LINEAGE) => {
+                let numbers = value.as_chunks().0.iter().copied().map(u64::from_be_bytes);
+                self.cluster
+                    .set_ancestors(&mut self.small, numbers.collect());
+            }
             (bucket::AUTH, key::AUTH_ENABLED) if matches!(value[..], [0 | 1]) => {
                 self.auth.enabled = value[0] == 1;
             }

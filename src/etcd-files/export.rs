@@ -273,11 +273,16 @@ fn other_buckets(machine: &Machine, cluster_version: Option<&str>) -> Vec<(&'sta
         .map(|member| pair(&hex(member.id), member_json(member).to_string()));
     let removed = cluster.removed().map(|id| pair(&hex(id), "removed"));
     let version = cluster_version.map(|version| pair(key::CLUSTER_VERSION, version));
+    let lineage = Vec::from_iter(cluster.lineage().into_iter().flat_map(u64::to_be_bytes));
+    let lineage = (!lineage.is_empty()).then(|| pair(key::LINEAGE, lineage));
 
     vec![
         (bucket::ALARM, alarms.collect()),
         (bucket::AUTH, auth),
-        (bucket::CLUSTER, version.into_iter().collect()),
+        (
+            bucket::CLUSTER,
+            version.into_iter().chain(lineage).collect(),
+        ),
         (bucket::MEMBERS, members.collect()),
         (bucket::MEMBERS_REMOVED, removed.collect()),
         (bucket::META, meta(machine)),

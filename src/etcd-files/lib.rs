@@ -71,6 +71,9 @@ mod key {
     pub(crate) const AUTH_REVISION: &[u8] = b"authRevision";
     /// The cluster version, such as `3.5.0`. In the bucket `cluster`.
     pub(crate) const CLUSTER_VERSION: &[u8] = b"clusterVersion";
+    /// The incarnations from which the data descends, each in 8 big-endian bytes. In the bucket `cluster`. Only kv writes
+    /// and reads it.
+    pub(crate) const LINEAGE: &[u8] = b"kvLineage";
     /// The state of a downgrade, as JSON. In the bucket `cluster`.
     pub(crate) const DOWNGRADE: &[u8] = b"downgrade";
 }

@@ -124,6 +124,23 @@ impl Cluster {
         self.record.forced
     }
 
+    /// The incarnations from whose data this cluster was forced or restored, oldest first.
+    pub fn ancestors(&self) -> &[u64] {
+        &self.record.ancestors
+    }
+
+    /// The ancestors of a cluster that is forced or restored from this data.
+    pub fn lineage(&self) -> Vec<u64> {
+        let own = Some(self.incarnation()).filter(|own| *own != 0);
+        self.ancestors().iter().copied().chain(own).collect()
+    }
+
+    /// Sets the ancestors of data that is read from a snapshot in etcd's format.
+    pub fn set_ancestors(&mut self, batch: &mut Batch, ancestors: Vec<u64>) {
+        self.record.ancestors = ancestors;
+        self.put_record(batch);
+    }
+
     /// Sets the random number that identifies this cluster. An existing number is replaced only if `replaces` is set.
     pub fn set_incarnation(&mut self, batch: &mut Batch, number: u64, replaces: bool) {
         debug_assert_ne!(number, 0, "0 is reserved for an unknown incarnation");
@@ -132,6 +149,7 @@ impl Cluster {
         }
 
         self.record.forced = self.record.incarnation != 0;
+        self.record.ancestors = self.lineage();
         self.record.incarnation = number;
         self.put_record(batch);
     }
@@ -139,6 +157,7 @@ impl Cluster {
     /// Clears the random number that identifies the cluster, because the data is being restored into a new cluster.
     pub(crate) fn forget_incarnation(&mut self, batch: &mut Batch) {
         if self.record.incarnation != 0 || self.record.imported {
+            self.record.ancestors = self.lineage();
             self.record.incarnation = 0;
             self.record.imported = false;
             self.record.forced = false;
@@ -155,6 +174,8 @@ impl Cluster {
     /// Records that this cluster continues an etcd cluster, which had `removed` these members.
     pub fn set_imported(&mut self, batch: &mut Batch, removed: impl Iterator<Item = u64>) {
         self.record.imported = true;
+        // The record must be equal on all members, but each imports its own database.
+        self.record.ancestors.clear();
         self.put_record(batch);
         removed.for_each(|id| self.remove_member(batch, id));
     }
