@@ -28,6 +28,15 @@ groups:
           summary: "The members of {{ $labels.job }} belong to {{ $value }} different clusters"
           description: "Delete nothing: each may have writes that the other lacks. Run kv doctor with all members in --endpoints: docs/guides/outage.md"
 
+      # Unlike TwoClusters, this fires if only one of the two is scraped.
+      - alert: OtherCluster
+        expr: max by (job, peer_urls) (kv_other_cluster) == 1  # the series exists only then
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Another cluster runs beside {{ $labels.job }}, at {{ $labels.peer_urls }}"
+          description: "Delete nothing: each may have writes that the other lacks. Run kv doctor: docs/guides/outage.md"
+
       - alert: WritesFail
         expr: rate(etcd_server_proposals_failed_total[2m]) > 0
         for: 3m  # longer than the window, so that one election does not raise it

@@ -264,6 +264,7 @@ table! {
     SHARED_CA: IntGauge = gauge("kv_tls_shared_ca", "1 if the peer port accepted the certificates of clients when this member started");
     REQUIRES_CERTIFICATE: IntGaugeVec = gauges("kv_tls_requires_certificate", "1 if all URLs of the client port or of the peer port require a certificate", &["port"]);
     INCARNATION: IntGaugeVec = gauges("kv_cluster_incarnation", "1 for the number that tells this cluster from others with its ID", &["incarnation"]);
+    OTHER_CLUSTER: IntGaugeVec = gauges("kv_other_cluster", "1 for each other cluster that runs at an address which this member knows, or that calls this member", &["peer_urls", "has_leader"]);
     PEER_URL_MISMATCH: IntGaugeVec = gauges("kv_peer_url_mismatch", "1 for the peer URLs of this member's flags, if the member list has only URLs that it does not serve", &["urls"]);
     FORCE_NEW_CLUSTER: IntGauge = gauge("kv_force_new_cluster", "1 if this member was started with --force-new-cluster");
     KV_VERSION: IntGaugeVec = gauges("kv_version", "1 for the version of kv that runs", &["version"]);

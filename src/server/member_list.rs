@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::select_ok;
 use http::StatusCode;
 use kv_api::etcdserverpb::Member;
@@ -18,6 +19,7 @@ use kv_runtime::blocking::blocking;
 use kv_text::go;
 use parking_lot::Mutex;
 use serde::Deserialize;
+use tokio::time::Instant;
 use tracing::warn;
 
 use crate::config::{Config, resolved};
@@ -27,7 +29,7 @@ use crate::tasks::version;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout for an address of `--join`. A member that still loads its data accepts connections without responding.
-const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const NOT_LISTED: &str =
     "no member of the cluster has this member's peer URLs; check --initial-advertise-peer-urls";
@@ -39,21 +41,27 @@ const MAX_CALLERS: usize = 16;
 
 /// The peer URLs of the unknown members that have connected last. They prove nothing: they are only addresses to ask.
 #[derive(Clone, Default)]
-pub(crate) struct Callers(Arc<Mutex<VecDeque<Url>>>);
+pub(crate) struct Callers(Arc<Mutex<VecDeque<(Url, Instant)>>>);
 
 impl Callers {
     pub(crate) fn note(&self, urls: Vec<Url>) {
         let mut known = self.0.lock();
         for url in urls {
-            if !known.contains(&url) {
-                known.push_front(url);
-                known.truncate(MAX_CALLERS);
-            }
+            known.retain(|(old, _)| *old != url);
+            known.push_front((url, Instant::now()));
+            known.truncate(MAX_CALLERS);
         }
     }
 
     pub(crate) fn urls(&self) -> Vec<Url> {
-        self.0.lock().clone().into()
+        self.within(Duration::MAX)
+    }
+
+    /// Returns the callers that have connected within this `time`.
+    pub(crate) fn within(&self, time: Duration) -> Vec<Url> {
+        let known = self.0.lock();
+        let recent = known.iter().filter(|(_, at)| at.elapsed() <= time);
+        recent.map(|(url, _)| url.clone()).collect()
     }
 }
 
@@ -82,6 +90,7 @@ struct MemberList {
     rows: Vec<Row>,
     removed: Vec<u64>,
     never_started: Vec<u64>,
+    ancestors: Vec<u64>,
     has_leader: bool,
     is_forced: bool,
 }
@@ -122,13 +131,23 @@ pub(crate) fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }
 
-pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
+/// Asks which cluster runs at `url`. The member there takes the `own_urls` for those of a caller.
+pub(crate) async fn fetch_roster(dialer: &Dialer, url: &Url, own_urls: &[Url]) -> Reply {
     let dialer = dialer
         .clone()
         .connecting_within(kv_raft::Timing::TCP_CONNECT);
-    let page = match dialer.get(&url.target(), "/members", LOCATE_TIMEOUT).await {
+    let fetch = async {
+        let target = url.target();
+        let mut request = Dialer::request(&target, "/members", Bytes::new())?;
+        let urls = texts(own_urls).join(",").try_into().ok();
+        let urls = urls.filter(|_| !own_urls.is_empty());
+        let header = urls.map(|urls| (peer_dialer::PEER_URLS, urls));
+        request.headers_mut().extend(header);
+        dialer.fetch(&target, request, LOCATE_TIMEOUT).await
+    };
+    let page = match fetch.await {
         Ok(page) => page,
-        Err(error) => return failure(&url, &error),
+        Err(error) => return failure(url, &error),
     };
 
     let incarnation = peer_dialer::read_id(&page.headers, peer_dialer::INCARNATION);
@@ -154,6 +173,7 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: Url) -> Reply {
     Reply::Clusters(vec![Roster {
         cluster_id: list.cluster_id,
         incarnation,
+        ancestors: list.ancestors,
         members: members.collect(),
         removed: list.removed,
         never_started: list.never_started,
@@ -304,6 +324,7 @@ fn read_members(page: &Page) -> Option<MemberList> {
         rows: serde_json::from_slice(&page.body).ok()?,
         removed: ids(peer_dialer::REMOVED),
         never_started: ids(peer_dialer::NEVER_STARTED),
+        ancestors: ids(peer_dialer::ANCESTORS),
         has_leader: is_set(peer_dialer::LEADER),
         is_forced: is_set(peer_dialer::FORCED),
     };

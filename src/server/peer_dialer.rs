@@ -26,6 +26,7 @@ pub(crate) const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluste
 pub(crate) const FROM: HeaderName = HeaderName::from_static("x-server-from");
 pub(crate) const TO: HeaderName = HeaderName::from_static("x-raft-to");
 /// The sender's peer URLs, separated by commas. A greeting lacks them, because its sender may belong to no cluster yet.
+/// A running member also sends them when it asks for `/members`.
 pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 /// In the response of `/members`: the IDs of the removed members, separated by commas.
 pub(crate) const REMOVED: HeaderName = HeaderName::from_static("x-kv-removed");
@@ -33,6 +34,8 @@ pub(crate) const REMOVED: HeaderName = HeaderName::from_static("x-kv-removed");
 pub(crate) const NEVER_STARTED: HeaderName = HeaderName::from_static("x-kv-never-started");
 /// In the same response: the number that distinguishes clusters with one ID.
 pub(crate) const INCARNATION: HeaderName = HeaderName::from_static("x-kv-incarnation");
+/// In the same response: the incarnations from which the cluster descends, separated by commas.
+pub(crate) const ANCESTORS: HeaderName = HeaderName::from_static("x-kv-ancestors");
 /// In the same response: the ID of the leader, or 0 if none is known to be alive.
 pub(crate) const LEADER: HeaderName = HeaderName::from_static("x-kv-leader");
 /// In the same response: 1 if a force or a recovery has chosen the cluster's data.

@@ -181,9 +181,9 @@ drills! {
     },
     two_members_are_recovered: Drill {
         fault: "cluster $founders; crash 1 2 3; once 1 --recover; once 2 --recover
-            start 1; write 1 recovered; start 2; logs 2 'a cluster of its own'; await is_stopped 2",
+            start 1; write 1 recovered; start 2; for n in 1 2; do logs $n 'another cluster runs beside this one'; done",
         health: 1,
-        doctor: "has never started",
+        doctor: "belong to different clusters",
         remedy: "move_aside 2 3; start 2 3",
         keeps: "before recovered",
     },

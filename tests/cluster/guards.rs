@@ -159,6 +159,76 @@ async fn old_member_without_a_quorum_does_not_stop_a_restored_one() {
     put(&servers[0], "new").await.expect("a put");
 }
 
+/// Waits until `server` reports another cluster, in its log and as the first finding of a doctor that sees only it.
+async fn reports_other_cluster(server: &Server) {
+    server.logged("another cluster runs beside this one").await;
+    let doctor = format!("kv doctor -w json --endpoints={}", server.client_url());
+    eventually("the doctor's first finding", async || {
+        let report: serde_json::Value = serde_json::from_slice(&run(&doctor, false).stdout).ok()?;
+        (report["findings"][0]["condition"] == "other-cluster").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn member_and_its_restored_backup_both_serve_and_report_each_other() {
+    let dir = TempDir::new("backup-next-door");
+    let mut servers = with_one_configuration(&dir, 2);
+    assert!(servers[0].init().status.success());
+    servers[0].restart();
+    let file = format!("{}/saved.db", dir.path().display());
+    save(&servers[0], &file);
+    put(&servers[0], "newer").await.expect("a put");
+
+    // The backup's flags list no other member, so only a call can show it the first cluster.
+    let own = servers[1].peer_url();
+    set_join(&mut servers[1], &own);
+    let data = servers[1].data_dir();
+    let restored = run(
+        &format!("kv restore {file} --data-dir={}", data.display()),
+        false,
+    );
+    assert!(restored.status.success(), "{}", text(&restored));
+    servers[1].restart();
+    for server in &servers {
+        reports_other_cluster(server).await;
+    }
+
+    servers[0].kill();
+    servers[0].restart();
+    assert_eq!(count(&servers[0]).await.expect("a count"), 1);
+    reports_other_cluster(&servers[0]).await;
+    servers[1].kill();
+    servers[0].logged("no longer finds another cluster").await;
+}
+
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn stale_recovery_does_not_stop_a_cluster_that_was_restored_later() {
+    let dir = TempDir::new("stale-recovery");
+    let mut servers = Server::start_cluster(dir.path(), 3, &[]);
+    let file = format!("{}/saved.db", dir.path().display());
+    save(&servers[0], &file);
+    servers.iter_mut().for_each(Server::kill);
+    servers[2].add_flag(FORCE.into());
+    servers[2].restart();
+    servers[2].kill();
+
+    // The restored members have the IDs that the recovery has removed.
+    for number in [0, 1] {
+        restore(&servers, number, &file);
+        servers[number].spawn();
+    }
+    eventually("a put", async || put(&servers[0], "restored").await).await;
+    servers[2].add_flag(format!("{FORCE}=false"));
+    servers[2].restart();
+    for server in &servers {
+        reports_other_cluster(server).await;
+        eventually("a put", async || put(server, "later").await).await;
+    }
+}
+
 #[tokio::test]
 #[ignore = "full set: slow"]
 async fn old_copy_that_has_served_alone_stops_and_keeps_its_writes() {

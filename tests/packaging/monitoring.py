@@ -112,13 +112,16 @@ def check(kv, files):
     for expression in wanted:
         ask(expression)
 
-    two_clusters = ALERT.search(ALERTS.read_text().split("alert: TwoClusters")[1])[1]
-    assert not ask(two_clusters), "TwoClusters fires for one cluster"
+    splits = {name: ALERT.search(ALERTS.read_text().split(f"alert: {name}")[1])[1] for name in ["TwoClusters", "OtherCluster"]}
+    assert not any(map(ask, splits.values())), "an alert fires for one cluster"
+    # The first cluster then calls the second.
     start(kv, "server", f"--port={PORTS[3]}")
+    run(kv, "member", "add", "other", "--learner", f"--peer-urls=http://localhost:{PORTS[3] + 1}")
     deadline = time.monotonic() + PATIENCE
-    while not ask(two_clusters):
-        assert time.monotonic() < deadline, "TwoClusters does not fire"
-        use(kv)
+    for name, expression in splits.items():
+        while not ask(expression):
+            assert time.monotonic() < deadline, f"{name} does not fire"
+            use(kv)
 
     for process in reversed(started):
         process.terminate()

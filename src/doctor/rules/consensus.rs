@@ -254,6 +254,38 @@ pub(crate) fn clusters_differ(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
+/// Finds a cluster that is not among the endpoints, but that a member has met.
+pub(crate) fn other_cluster(cluster: &Cluster) -> Vec<Finding> {
+    let mut evidence = Vec::new();
+    for node in cluster.running() {
+        let name = cluster.name_of(node);
+        let labels = ["peer_urls", "has_leader"];
+        for ([urls, has_leader], _) in node.metrics.by_labels("kv_other_cluster", labels) {
+            let state = if has_leader == "true" {
+                "has a leader"
+            } else {
+                "has no leader"
+            };
+            evidence.push(format!(
+                "{name} finds a cluster that {state}, with the peer URLs {urls}"
+            ));
+        }
+    }
+    if evidence.is_empty() {
+        return Vec::new();
+    }
+
+    vec![finding(
+        Level::Broken,
+        "Another cluster runs beside this one",
+        evidence.join("\n"),
+        "If it is unrelated, correct the address by which one reaches the other: in a member list, --join or --initial-cluster.\n\
+         If they should be one cluster, delete nothing: each may have writes that the other lacks.\n\
+         To compare them, run this command again with the client URLs of both in --endpoints. A member that has had no \
+         leader since its start does not answer there: its log has its revision, in the line \"no quorum\".",
+    )]
+}
+
 pub(crate) fn no_agreement(cluster: &Cluster) -> Vec<Finding> {
     let Some(Err(problem)) = &cluster.read else {
         return Vec::new();

@@ -29,6 +29,7 @@ type Rule = (&'static str, fn(&Cluster) -> Vec<Finding>);
 /// The other rules assume one cluster of one program. Here, their advice could delete the only copy of some writes.
 const EXCLUSIVE: &[Rule] = &[
     ("clusters-differ", consensus::clusters_differ),
+    ("other-cluster", consensus::other_cluster),
     ("mixed-programs", members::mixed_programs),
 ];
 

@@ -441,6 +441,10 @@ fn each_rule_detects_its_condition() {
         (&["clusters-differ"], |c| {
             status(c, 2).header.as_mut().unwrap().cluster_id = 8;
         }),
+        (&["other-cluster"], |c| {
+            let series = "kv_other_cluster{has_leader=\"true\",peer_urls=\"http://b:2380\"} 1";
+            c.nodes[0].metrics = Metrics::parse(series);
+        }),
         (&["clusters-differ"], |c| {
             c.nodes[0].incarnation = Some("a".into());
             c.nodes[2].incarnation = Some("b".into());

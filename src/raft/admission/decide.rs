@@ -229,16 +229,13 @@ pub(super) fn combine(replies: Vec<Reply>) -> Reply {
 }
 
 pub(super) fn describe(clusters: &[Roster]) -> String {
-    let texts = clusters.iter().map(|roster| {
-        let urls = roster
-            .members
-            .iter()
-            .flat_map(|member| member.peer_urls.clone());
+    let describe = |roster: &Roster| {
         format!(
             "cluster {:x} with {}",
             roster.cluster_id,
-            Vec::from_iter(urls).join(", ")
+            roster.peer_urls()
         )
-    });
+    };
+    let texts = clusters.iter().map(describe);
     Vec::from_iter(texts).join("; ")
 }

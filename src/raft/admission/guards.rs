@@ -28,6 +28,7 @@ impl Standing {
         let standing = Standing {
             own: node.identity(),
             cluster: machine.cluster.clone(),
+            is_starting: false,
             is_forcing: false,
             is_sole_voter,
             is_unwritten: machine.is_unused(),

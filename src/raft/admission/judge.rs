@@ -1,26 +1,35 @@
 //! May a member with data run beside the cluster that it has found? [`Standing::judge`] answers.
 //!
-//! Nothing here reads a file, a socket or a clock. docs/internals/start.md explains the rules.
+//! A guess can stop the side that has the right data. So a member with writes stops only on proof, and reports any other
+//! cluster. Nothing here reads a file, a socket or a clock. docs/internals/start.md explains the rules.
 
 use std::sync::Arc;
 
 use kv_api::etcdserverpb::Member;
-use kv_state::cluster::Cluster;
+use kv_state::cluster::{Cluster, cluster_id, member_id};
 
 use super::Roster;
 use crate::identity::Identity;
 
-/// What a member's own files and flags say about it.
+/// What a member's own files say about it.
 #[derive(Clone)]
 pub struct Standing {
     pub own: Identity,
     pub cluster: Arc<Cluster>,
+    /// True until this process answers other members. So of two members, at most one can refuse to start for the other.
+    pub(crate) is_starting: bool,
     /// True if `--force-new-cluster` is about to remove the other members.
     pub(crate) is_forcing: bool,
     /// True if no other member has a vote.
     pub(crate) is_sole_voter: bool,
     /// True if no client has ever stored anything, except the user root.
     pub(crate) is_unwritten: bool,
+}
+
+/// A member's peer URLs and cluster token, according to its flags.
+pub struct OwnFlags {
+    pub urls: Vec<String>,
+    pub token: String,
 }
 
 /// Where a member has the address of another cluster from.
@@ -30,13 +39,15 @@ pub enum Source {
     Members,
     Join,
     InitialCluster,
-    /// An unknown member has connected. Anyone can do that, so it is the weakest evidence.
+    /// An unknown member has connected.
     Caller,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ruling {
     Run,
+    /// This member keeps running, as etcd would, and reports the other cluster.
+    Report,
     /// A recovery has replaced this member. It exits like any removed member, and keeps its files.
     Leave,
     /// The same, but this member has no write to lose, and the recovered cluster waits for it.
@@ -46,50 +57,70 @@ pub enum Ruling {
 }
 
 impl Standing {
-    /// `urls` are this member's peer URLs according to its flags.
-    pub fn judge(&self, urls: &[String], other: &Roster, source: Source) -> Ruling {
+    pub fn judge(&self, flags: &OwnFlags, other: &Roster, source: Source) -> Ruling {
         let id = self.own.member_id;
+        let incarnation = self.cluster.incarnation();
+        let is_own = (other.cluster_id, other.incarnation) == (self.own.cluster_id, incarnation);
+        let is_alone = !self.has_others();
+        let may_refuse = !is_own && self.is_starting && self.sees_working(other);
+
+        // The four cases. A removal by the member's own cluster arrives through the peer protocol instead.
+        let is_removed = other.has_replaced(incarnation, id, &flags.urls);
+        let is_old_copy = is_own && self.is_old_copy_of(other);
+        let is_founded_again = !is_own && self.is_founder() && other.has_had(id, flags);
+        let should_join = may_refuse && source == Source::Join && other.started().count() > 1;
+
+        let has_proof = is_removed || is_old_copy || is_founded_again || should_join;
+        if !is_own && self.can_rejoin(source) && other.awaits(&flags.urls) {
+            Ruling::Rejoin
+        } else if is_alone && (has_proof || may_refuse && self.yields(flags, other)) {
+            Ruling::Stop
+        } else if is_removed {
+            Ruling::Leave
+        } else if is_own && !(is_alone && self.lacks_members_of(other)) {
+            Ruling::Run
+        } else {
+            Ruling::Report
+        }
+    }
+
+    /// Returns true if `other` has a leader, and none of its members is about to exit for this member's recovery.
+    fn sees_working(&self, other: &Roster) -> bool {
         let own = self.roster();
-        let stop_if = |stops| if stops { Ruling::Stop } else { Ruling::Run };
+        let exits = |peer: &Member| own.has_replaced(other.incarnation, peer.id, &peer.peer_urls);
+        other.has_leader && !other.started().any(exits)
+    }
 
-        // An old copy of a lone member lacks the members that were added since. A force may be meant to drop them.
-        if (other.cluster_id, other.incarnation) == (own.cluster_id, own.incarnation) {
-            let is_old_copy = other.members.iter().any(|new| !self.cluster.knows(new.id));
-            let is_overruled = self.is_forcing && !other.has_leader;
-            return stop_if(is_old_copy && !self.has_others() && !is_overruled);
-        }
+    fn lacks_members_of(&self, other: &Roster) -> bool {
+        other.members.iter().any(|new| !self.cluster.knows(new.id))
+    }
 
-        // The operator's last decision holds. If each side has replaced the other, it is unknown which came last.
-        let is_replaced = other.has_replaced(id, urls);
-        let has_replaced = other
-            .started()
-            .any(|member| own.has_replaced(member.id, &member.peer_urls));
-        if is_replaced && !has_replaced && self.is_unwritten && other.awaits(urls) {
-            return Ruling::Rejoin;
-        }
-        if self.has_others() {
-            let leaves = is_replaced && !has_replaced;
-            return if leaves { Ruling::Leave } else { Ruling::Run };
-        }
+    /// If each side has a change of members that the other lacks, either can be the copy. A force may be meant to drop
+    /// the later members.
+    fn is_old_copy_of(&self, other: &Roster) -> bool {
+        let is_gone = |id| other.removed.contains(&id);
+        let id = self.own.member_id;
+        let has_all_changes =
+            self.cluster.removed().all(is_gone) && (is_gone(id) || other.member(id).is_some());
+        has_all_changes && self.lacks_members_of(other) && (other.has_leader || !self.is_forcing)
+    }
 
-        // A lone founder has lost the data of a cluster that has had it. That cluster may lack a leader for this very reason.
-        if self.is_founder() && other.has_had(self.own) {
-            return Ruling::Stop;
-        }
+    /// An unrelated cluster can wait at this address too, so a call does not take a member from its peers.
+    fn can_rejoin(&self, source: Source) -> bool {
+        let is_free = source != Source::Caller || !self.has_others();
+        self.is_unwritten && is_free && !self.cluster.is_forced() && !self.is_forcing
+    }
 
-        let is_removed = other.cluster_id == own.cluster_id && other.removed.contains(&id);
-        let has_run_there = other.started().any(|member| is_at(member, urls));
-        // Two members that were each restored alone claim each other, so the second one does not start.
-        let is_restored_apart = !own.is_forced && other.is_restored_alone();
-        // `--join` names the cluster that the operator wants. A member that has never stored anything loses nothing if it
-        // yields. One that has always run alone yields to several members, because those never stop for it.
-        let was_always_alone = self.is_founder() && own.removed == own.never_started;
-        let is_outnumbered = was_always_alone && other.started().count() > 1;
-        let should_join = source == Source::Join && (self.is_unwritten || is_outnumbered);
-        let is_outranked = is_replaced || has_run_there || is_restored_apart || should_join;
-        let is_working = source != Source::Caller && other.has_leader;
-        // A cluster that this member's own recovery has replaced stops it only if it has removed it.
-        stop_if(is_working && (is_removed || is_outranked && !has_replaced))
+    /// Returns true if this member has acknowledged nothing since it was founded or restored.
+    pub fn is_fresh(&self) -> bool {
+        self.is_unwritten || self.cluster.incarnation() == 0 && !self.cluster.is_imported()
+    }
+
+    /// Returns true if this member is fresh, and gives way to `other`. A backup does not yield to a cluster that
+    /// was founded empty without it.
+    fn yields(&self, flags: &OwnFlags, other: &Roster) -> bool {
+        let has_run_there = other.started().any(|member| is_at(member, &flags.urls));
+        self.is_fresh() && (self.is_unwritten || has_run_there || other.is_restored_alone())
     }
 
     /// Returns true if this member keeps other members. Those that a recovery has added count once they have started.
@@ -123,6 +154,7 @@ impl Standing {
         roster.has_leader = true;
         if self.is_forcing {
             roster.is_forced = true;
+            roster.ancestors = self.cluster.lineage();
             let others = roster
                 .members
                 .extract_if(.., |member| member.id != self.own.member_id);
@@ -133,229 +165,37 @@ impl Standing {
 }
 
 impl Roster {
-    /// Describes a cluster, without its leader.
-    pub fn of(cluster_id: u64, cluster: &Cluster) -> Roster {
-        Roster {
-            cluster_id,
-            incarnation: cluster.incarnation(),
-            members: cluster.members().cloned().collect(),
-            removed: cluster.removed().collect(),
-            never_started: Vec::from_iter(cluster.removed().filter(|id| !cluster.has_started(*id))),
-            is_forced: cluster.is_forced(),
-            ..Roster::default()
-        }
-    }
-
     /// Returns true if this cluster was recovered, works, and has added a member at `urls` that has not started yet.
     pub fn awaits(&self, urls: &[String]) -> bool {
         let is_awaited = |member: &Member| member.client_urls.is_empty() && is_at(member, urls);
         self.is_forced && self.has_leader && self.members.iter().any(is_awaited)
     }
 
-    /// Returns true if this cluster was recovered, and has removed that member of another cluster, or expects its successor.
-    fn has_replaced(&self, id: u64, urls: &[String]) -> bool {
-        self.is_forced && self.removed.contains(&id) || self.awaits(urls)
+    /// Returns true if this cluster was recovered from that `incarnation`, and has removed its member, or expects a
+    /// successor. The ID alone proves nothing: a restore or a new founding uses the same IDs again.
+    fn has_replaced(&self, incarnation: u64, id: u64, urls: &[String]) -> bool {
+        let descends = self.is_forced && self.ancestors.contains(&incarnation);
+        descends && (self.removed.contains(&id) || self.awaits(urls))
     }
 
-    /// Returns true if the member has run in this cluster, or in the one that it was recovered from.
-    fn has_had(&self, own: Identity) -> bool {
-        // An unrelated cluster can list the same ID among its founders, and remove it although it has never started there.
-        let is_related = self.is_forced
-            || self.cluster_id == own.cluster_id
-            || !self.never_started.contains(&own.member_id);
-        let mut members = self
-            .members
-            .iter()
-            .filter(|member| member.id == own.member_id);
-        is_related && self.removed.contains(&own.member_id)
-            || members.any(|member| self.is_forced || !member.client_urls.is_empty())
-    }
-
-    fn started(&self) -> impl Iterator<Item = &Member> {
-        let members = self.members.iter();
-        members.filter(|member| !member.client_urls.is_empty())
+    /// Returns true if a member with this ID and the address of the `flags` has run here, beside the one that answers.
+    /// The ID alone proves nothing: all servers that have first run without flags have the same one.
+    fn has_had(&self, id: u64, flags: &OwnFlags) -> bool {
+        if self.removed.contains(&id) {
+            // The address of a removed member is not stored, but the ID of a founder is a hash of it.
+            return !self.never_started.contains(&id) && id == member_id(&flags.urls, &flags.token);
+        }
+        let is_former_self = |member: &Member| member.id == id && is_at(member, &flags.urls);
+        self.started().count() > 1 && self.started().any(is_former_self)
     }
 
     /// Returns true if the cluster has only ever had one member, and that member has not founded it.
     fn is_restored_alone(&self) -> bool {
-        let [member] = &self.members[..] else {
-            return false;
-        };
-        let identity = Identity {
-            cluster_id: self.cluster_id,
-            member_id: member.id,
-        };
-        self.removed.is_empty() && !identity.is_sole_founder()
+        let is_restored = |member: &Member| self.cluster_id != cluster_id(&[member.id]);
+        self.removed.is_empty() && matches!(&self.members[..], [member] if is_restored(member))
     }
 }
 
 fn is_at(member: &Member, urls: &[String]) -> bool {
     member.peer_urls.iter().any(|url| urls.contains(url))
-}
-
-#[cfg(test)]
-mod tests {
-    use kv_api::kvpb::{Membership, membership};
-    use kv_base::tables::Batch;
-    use kv_state::cluster::cluster_id;
-
-    use super::Ruling::*;
-    use super::Source::*;
-    use super::*;
-
-    /// The history of a cluster. Member N runs at the address N, and so does its successor, member 10 + N.
-    #[derive(Clone)]
-    struct History(u64, Cluster);
-
-    fn urls(id: u64) -> Vec<String> {
-        vec![format!("http://{}", id % 10)]
-    }
-
-    impl History {
-        fn founded(ids: &[u64]) -> History {
-            History(cluster_id(ids), Cluster::default())
-                .listing(ids)
-                .begin()
-                .started(ids)
-        }
-
-        fn restored(ids: &[u64]) -> History {
-            History(fastrand::u64(..), History::founded(ids).1)
-        }
-
-        fn listing(mut self, ids: &[u64]) -> History {
-            let node = |id: &u64| membership::Node {
-                id: *id,
-                peer_urls: urls(*id),
-                ..Default::default()
-            };
-            let membership = Membership {
-                nodes: ids.iter().map(node).collect(),
-                ..Default::default()
-            };
-            self.1.set_membership(&mut Batch::default(), &membership);
-            self
-        }
-
-        fn begin(mut self) -> History {
-            self.1
-                .set_incarnation(&mut Batch::default(), fastrand::u64(1..), true);
-            self
-        }
-
-        fn started(mut self, ids: &[u64]) -> History {
-            for id in ids {
-                self.1
-                    .set_attributes(&mut Batch::default(), *id, "name", &urls(*id));
-            }
-            self
-        }
-
-        fn grown(&self, ids: &[u64]) -> History {
-            self.clone().listing(ids).started(ids)
-        }
-
-        fn forced(&self, id: u64) -> History {
-            self.clone().listing(&[id]).begin()
-        }
-
-        /// Returns the ruling for member `id` at this `revision`. The `other` cluster has a leader.
-        fn judge(&self, id: u64, revision: i64, other: &History, source: Source) -> Ruling {
-            let started = self
-                .1
-                .members()
-                .filter(|member| self.1.has_started(member.id));
-            let standing = Standing {
-                own: Identity {
-                    cluster_id: self.0,
-                    member_id: id,
-                },
-                cluster: self.1.clone().into(),
-                is_forcing: false,
-                is_sole_voter: started.count() == 1,
-                is_unwritten: revision == 1,
-            };
-            let other = Roster {
-                has_leader: true,
-                ..Roster::of(other.0, &other.1)
-            };
-            standing.judge(&urls(id), &other, source)
-        }
-    }
-
-    #[test]
-    fn only_the_side_that_a_recovery_has_replaced_stops() {
-        let old = History::founded(&[1, 2, 3]);
-        let restored = History::restored(&[1]).forced(1).listing(&[1, 12, 13]);
-        for recovered in [old.forced(1), restored] {
-            assert_eq!(old.judge(2, 9, &recovered, Members), Leave);
-            assert_eq!(recovered.judge(1, 2, &old, InitialCluster), Run);
-            assert_eq!(recovered.judge(1, 2, &old, Join), Run);
-        }
-    }
-
-    #[test]
-    fn member_joins_a_recovered_cluster_by_itself_only_without_a_write() {
-        let recovered = History::founded(&[1, 2, 3]).forced(1).listing(&[1, 12, 13]);
-        let empty = History::founded(&[1, 2, 3]);
-        assert_eq!(empty.judge(2, 1, &recovered, Members), Rejoin);
-        assert_eq!(empty.judge(2, 2, &recovered, Members), Leave);
-    }
-
-    #[test]
-    fn forgotten_cluster_does_not_stop_a_later_one() {
-        let first = History::founded(&[1, 2, 3]);
-        let again = History::founded(&[1, 2, 3]);
-        assert_eq!(again.judge(3, 9, &first.grown(&[1, 2]), Members), Run);
-
-        let forced_later = first.forced(2).grown(&[2, 13]).listing(&[2, 11, 13]);
-        assert_eq!(forced_later.judge(2, 9, &first.forced(1), Members), Run);
-    }
-
-    #[test]
-    fn member_with_data_does_not_stop_for_a_lone_member_that_was_founded_empty() {
-        let empty = History::founded(&[1]);
-        let grown = History::founded(&[1]).grown(&[1, 2]);
-        assert_eq!(grown.forced(2).judge(2, 2, &empty, InitialCluster), Run);
-        assert_eq!(
-            History::restored(&[2]).judge(2, 2, &empty, InitialCluster),
-            Run
-        );
-        assert_eq!(History::founded(&[2]).judge(2, 2, &empty, Join), Run);
-        assert_eq!(grown.forced(2).judge(2, 2, &empty, Join), Run);
-
-        assert_eq!(empty.judge(1, 9, &grown, Caller), Stop);
-        assert_eq!(empty.judge(1, 1, &History::founded(&[2]), Join), Stop);
-    }
-
-    #[test]
-    fn cluster_of_join_stops_a_member_with_writes_only_if_that_was_always_alone() {
-        let three = History::founded(&[1]).grown(&[1, 2, 3]);
-        let founder = History::founded(&[4]);
-        assert_eq!(founder.judge(4, 2, &three, Join), Stop);
-        assert_eq!(founder.judge(4, 2, &three, Caller), Run);
-
-        let never_grown = founder.clone().listing(&[4, 5]).listing(&[4]);
-        assert_eq!(never_grown.judge(4, 2, &three, Join), Stop);
-
-        let shrunk = founder.grown(&[4, 2]).grown(&[4]);
-        assert_eq!(shrunk.judge(4, 2, &three, Join), Run);
-        assert_eq!(founder.forced(4).judge(4, 2, &three, Join), Run);
-        assert_eq!(History::restored(&[4]).judge(4, 2, &three, Join), Run);
-    }
-
-    #[test]
-    fn restored_backup_stops_only_a_member_that_was_restored_alone_too() {
-        let backup = History::restored(&[22]);
-        let forced_once = History::founded(&[1, 2])
-            .forced(1)
-            .grown(&[1, 12])
-            .grown(&[1]);
-        assert_eq!(forced_once.judge(1, 9, &backup, InitialCluster), Run);
-        assert_eq!(
-            History::restored(&[1]).judge(1, 9, &backup, InitialCluster),
-            Stop
-        );
-        assert_eq!(History::restored(&[1]).judge(1, 9, &backup, Caller), Run);
-    }
 }

@@ -7,6 +7,8 @@
 
 mod decide;
 mod guards;
+#[cfg(test)]
+mod histories;
 mod judge;
 pub(crate) mod newcomer;
 pub mod repair;
@@ -21,6 +23,7 @@ use kv_api::etcdserverpb::Member;
 use kv_api::kvpb::Join;
 use kv_base::{Fault, Reason};
 use kv_net::Url;
+use kv_state::cluster::Cluster;
 use kv_storage::wal;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
@@ -28,7 +31,7 @@ use tracing::{info, warn};
 pub(crate) use self::decide::Files;
 use self::decide::{Action, Flags, HAS_DATA, OTHER_TOKEN, Question, combine, decide};
 pub use self::decide::{Mode, Reply};
-pub use self::judge::{Ruling, Source, Standing};
+pub use self::judge::{OwnFlags, Ruling, Source, Standing};
 pub use self::newcomer::Newcomer;
 use self::newcomer::{LOG_INTERVAL, MAX_PAUSE, MIN_PAUSE, wait_for_disk};
 use self::repair::Repair;
@@ -64,6 +67,8 @@ pub trait PeerPort: Sync {
 pub struct Roster {
     pub cluster_id: u64,
     pub incarnation: u64,
+    /// The incarnations from whose data this cluster was forced or restored.
+    pub ancestors: Vec<u64>,
     pub members: Vec<Member>,
     pub removed: Vec<u64>,
     /// The removed members that have never started in this cluster.
@@ -72,6 +77,40 @@ pub struct Roster {
     pub has_leader: bool,
     /// True if `--force-new-cluster`, `--recover` or `--recover-from` has chosen its data.
     pub is_forced: bool,
+}
+
+impl Roster {
+    /// Describes a cluster, without its leader.
+    pub fn of(cluster_id: u64, cluster: &Cluster) -> Roster {
+        Roster {
+            cluster_id,
+            incarnation: cluster.incarnation(),
+            ancestors: cluster.ancestors().to_vec(),
+            members: cluster.members().cloned().collect(),
+            removed: cluster.removed().collect(),
+            never_started: Vec::from_iter(cluster.removed().filter(|id| !cluster.has_started(*id))),
+            is_forced: cluster.is_forced(),
+            has_leader: false,
+        }
+    }
+
+    /// The peer URLs of all members, separated by commas.
+    pub fn peer_urls(&self) -> String {
+        let urls = self
+            .members
+            .iter()
+            .flat_map(|member| member.peer_urls.clone());
+        Vec::from_iter(urls).join(", ")
+    }
+
+    fn member(&self, id: u64) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    fn started(&self) -> impl Iterator<Item = &Member> {
+        let members = self.members.iter();
+        members.filter(|member| !member.client_urls.is_empty())
+    }
 }
 
 /// This member's identity and the membership, as reported by the other members.

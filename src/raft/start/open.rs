@@ -225,6 +225,7 @@ fn standing(
     Ok(Standing {
         own,
         cluster: Arc::new(cluster),
+        is_starting: true,
         // As in etcd, the flag has no effect on a member without a log.
         is_forcing: has_log && (options.force_new_cluster || raises_alone),
         is_sole_voter,

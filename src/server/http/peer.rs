@@ -76,7 +76,10 @@ async fn route(
 
     match path {
         "/version" => super::version(member),
-        "/members" => members(member),
+        "/members" => {
+            member.callers.note(peer_urls(&request).unwrap_or_default());
+            members(member)
+        }
         "/members/hashkv" => hash(member, request, remote).await,
         "/downgrade/enabled" => downgrade(member).await,
         "/raft/probing" => probe(),
@@ -127,6 +130,7 @@ fn members(member: &Member) -> Response<Body> {
     let headers = response.headers_mut();
     headers.insert(peer_dialer::REMOVED, list(&roster.removed));
     headers.insert(peer_dialer::NEVER_STARTED, list(&roster.never_started));
+    headers.insert(peer_dialer::ANCESTORS, list(&roster.ancestors));
     write_id(headers, peer_dialer::INCARNATION, cluster.incarnation());
     write_id(headers, peer_dialer::LEADER, member.node.status().leader);
     write_id(headers, peer_dialer::FORCED, cluster.is_forced().into());
@@ -183,13 +187,12 @@ async fn downgrade(member: &Member) -> Response<Body> {
 
 /// Returns the ID and the peer URLs of the sender, if it claims to be a member of a running cluster.
 pub(crate) fn sender(request: &Request<RequestBody>) -> Option<(u64, Vec<Url>)> {
-    let urls = request
-        .headers()
-        .get(peer_dialer::PEER_URLS)?
-        .to_str()
-        .ok()?;
-    let id = read_id(request.headers(), FROM)?;
-    Some((id, Url::parse_list(urls).ok()?))
+    read_id(request.headers(), FROM).zip(peer_urls(request))
+}
+
+fn peer_urls(request: &Request<RequestBody>) -> Option<Vec<Url>> {
+    let urls = request.headers().get(peer_dialer::PEER_URLS)?;
+    Url::parse_list(urls.to_str().ok()?).ok()
 }
 
 /// Accepts a peer connection that is addressed to this member or to any member.

@@ -9,6 +9,7 @@ mod import;
 pub(crate) mod late_disk;
 pub(crate) mod listener;
 pub(crate) mod log_line;
+mod other_clusters;
 pub(crate) mod peer_port;
 pub(crate) mod recover;
 pub(crate) mod repair;
@@ -24,7 +25,7 @@ use kv_base::{Fault, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Bound, Url};
 use kv_overload::BUDGET;
-use kv_raft::admission::{self, Admission, Mode, Roster, Ruling, Source, Standing};
+use kv_raft::admission::{self, Admission, Mode};
 use kv_raft::{Fatal, Node};
 use kv_runtime::blocking::blocking;
 use kv_runtime::signals::{ShutdownCause, Signals};
@@ -59,9 +60,6 @@ const LOCK_WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// The server does not start unless the process may open more than this many files. A lower limit would leave no file
 /// descriptors for connections.
 const RESERVED_FILES: u64 = 150;
-
-/// How often a member asks the other clusters that it knows of, to find out whether it may still run.
-const OTHER_CLUSTER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time that a stalled member gets to shut down cleanly before the process exits.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
@@ -125,7 +123,7 @@ pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<Shut
         ending = wait_for_signal_or_removal(&mut signals, &member, &node) => Ok(ending),
         end = running.serve(sockets.client, sockets.client_http) => end,
         fault = directories.restart_if_covered() => Err(fault),
-        end = meet_other_cluster(&member) => end,
+        end = other_clusters::watch(&member) => end,
         fault = recover::restart_on_request(&member.config, &node) => Err(fault),
     };
 
@@ -442,77 +440,6 @@ fn environment(tls: &Tls) -> kv_raft::Environment {
 fn founds_alone(config: &Config) -> bool {
     let lists_others = config.discovery.is_some() || !member_list::others(config).is_empty();
     config.join.is_empty() && !config.existing && !lists_others
-}
-
-/// Returns when this member has found a cluster beside which it must not run.
-async fn meet_other_cluster(member: &Member) -> Result<ShutdownCause, Fault> {
-    loop {
-        tokio::time::sleep(OTHER_CLUSTER_INTERVAL).await;
-        if let Some(end) = check_other_clusters(member).await {
-            return end;
-        }
-    }
-}
-
-/// Returns how this member ends, if another cluster stops it.
-async fn check_other_clusters(member: &Member) -> Option<Result<ShutdownCause, Fault>> {
-    let config = &member.config;
-    let node = &member.node;
-    let found = other_clusters(member).await;
-    if found.is_empty() {
-        return None;
-    }
-
-    // A member may have joined during the requests, or a client may have written.
-    let standing = Standing::of(node)?;
-    let urls = member_list::texts(&config.advertise_peer);
-    let (ruling, other, source) = found.into_iter().find_map(|(other, source)| {
-        let ruling = standing.judge(&urls, &other, source);
-        (ruling != Ruling::Run).then_some((ruling, other, source))
-    })?;
-
-    if ruling == Ruling::Stop {
-        let fault = standing.second_cluster(&other, source);
-        // The next start can ask the addresses in the flags again, but not a caller.
-        return Some(Err(match source {
-            Source::Caller => repair::of(config).report_divergence(&fault, node.clock().wall_ms()),
-            _ => fault,
-        }));
-    }
-
-    if ruling == Ruling::Rejoin {
-        repair::rejoin_recovered(node);
-    }
-    warn!(
-        "the cluster was recovered without this member, and continues with the data of another one. The files of this \
-         member are kept, and may have the only copy of some writes. To join that cluster, move its data directory aside, \
-         and start it as always. After --force-new-cluster without --join, it first needs a `member add`"
-    );
-    Some(Ok(log_removal(member)))
-}
-
-/// Returns the clusters that could stop this member.
-async fn other_clusters(member: &Member) -> Vec<(Roster, Source)> {
-    let config = &member.config;
-    let node = &member.node;
-    let network = Network::new(config, &member.tls);
-
-    if let Some(standing) = Standing::of(node).filter(|standing| !standing.has_others()) {
-        let mut found = network.listed_clusters(&standing).await;
-        // A restricted client could run a cluster with this ID. A cluster that was founded by accident has no users.
-        if verifies_peers(config, &member.tls) || !member.data.is_auth_enabled() {
-            found.extend(
-                network
-                    .rosters_at(member.callers.urls(), Source::Caller)
-                    .await,
-            );
-        }
-        return found;
-    }
-
-    let urls = node.foreign_urls();
-    let urls = urls.iter().flat_map(|url| Url::parse(url)).collect();
-    network.rosters_at(urls, Source::Members).await
 }
 
 /// Returns true if the peer port accepts only members.

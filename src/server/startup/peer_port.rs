@@ -4,31 +4,33 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, join_all, try_join_all};
 use kv_api::etcdserverpb::Member;
 use kv_base::{Fault, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Bound, Url};
-use kv_raft::admission::{
-    KnownMember, Newcomer, PeerPort, Reply, Roster, Ruling, Source, Standing,
-};
+use kv_raft::admission::{KnownMember, Newcomer, PeerPort, Reply, Ruling, Source, Standing};
 use kv_runtime::blocking::blocking;
 use kv_state::cluster::{Cluster, member_id};
 use kv_storage::disk::RealDisk;
 use kv_storage::wal;
+use tokio::time::Instant;
 use tracing::warn;
 
 use crate::config::Config;
 use crate::member_list::{
-    Callers, Members, fetch_roster, find_at, find_by_name, other_founders, others, resolve_all,
-    texts,
+    Callers, LOCATE_TIMEOUT, Members, fetch_roster, find_at, find_by_name, other_founders, others,
+    resolve_all, texts,
 };
 use crate::startup::listener::StartupListener;
+use crate::startup::other_clusters::{Lead, own_flags};
 use crate::startup::tls_move::{self, Step};
 use crate::tls::Tls;
 
 /// How long a member listens for callers before it gives up. A running member dials ten times a second.
 const CALLERS_TIMEOUT: Duration = Duration::from_millis(500);
+/// The pause between two requests to a member that is still starting.
+const START_POLL: Duration = Duration::from_millis(200);
 
 pub(super) struct Network<'a> {
     config: &'a Config,
@@ -110,54 +112,59 @@ impl<'a> Network<'a> {
         ask_callers().await.map_or(found, Ok)
     }
 
-    /// Asks which cluster runs at each of the `urls`.
-    pub(super) async fn clusters_at(&self, urls: Vec<Url>) -> Vec<Reply> {
-        let ask = |url| fetch_roster(&self.tls.dialer, url);
-        join_all(urls.into_iter().map(ask)).await
-    }
-
-    /// Returns the clusters at the `urls`.
-    pub(super) async fn rosters_at(&self, urls: Vec<Url>, source: Source) -> Vec<(Roster, Source)> {
-        let replies = self.clusters_at(urls).await.into_iter();
-        let found = replies.flat_map(|reply| match reply {
-            Reply::Clusters(found) => found,
-            _ => Vec::new(),
-        });
-        found.map(|roster| (roster, source)).collect()
-    }
-
-    /// Returns the clusters that the flags of a lone member lead to.
-    pub(super) async fn listed_clusters(&self, standing: &Standing) -> Vec<(Roster, Source)> {
+    /// Returns the addresses in the flags at which a lone member looks for another cluster.
+    pub(super) fn leads(&self, standing: &Standing) -> Vec<Lead> {
         if standing.has_others() {
             return Vec::new();
         }
         if !self.config.join.is_empty() {
-            return self.rosters_at(self.others.clone(), Source::Join).await;
+            return Lead::all(self.others.clone(), Source::Join);
         }
         // As in etcd, other members with data ignore `--initial-cluster`.
         if !standing.is_recovered() {
             return Vec::new();
         }
 
-        // That flag is often years old, and its addresses may have other uses now. So the name must match too.
-        let ask = async |(name, urls): (String, Vec<Url>)| {
-            let mut found = self.rosters_at(urls, Source::InitialCluster).await;
-            found.retain(|(roster, _)| roster.members.iter().any(|member| member.name == name));
-            found
+        let mut leads = Vec::new();
+        for (name, urls) in other_founders(self.config) {
+            leads.extend(urls.into_iter().map(|url| Lead {
+                url,
+                source: Source::InitialCluster,
+                name: Some(name.clone()),
+            }));
+        }
+        leads
+    }
+
+    /// Fails if the cluster at `lead` keeps this member from starting.
+    async fn check_lead(&self, standing: &Standing, lead: Lead) -> Result<(), Fault> {
+        // Members that start at the same moment cannot answer each other. If they were restored one by one, each would
+        // become a cluster. So a fresh member waits for those with a lower address, which do not wait for it.
+        let is_lower = self.config.advertise_peer.iter().all(|own| lead.url < *own);
+        let deadline = Instant::now() + 2 * LOCATE_TIMEOUT;
+        let reply = loop {
+            let reply = fetch_roster(&self.tls.dialer, &lead.url, &[]).await;
+            let waits = standing.is_fresh() && is_lower && Instant::now() < deadline;
+            if !waits || !matches!(reply, Reply::Later(_)) {
+                break reply;
+            }
+            tokio::time::sleep(START_POLL).await;
         };
-        let found = join_all(other_founders(self.config).into_iter().map(ask)).await;
-        found.concat()
+
+        let Some(other) = lead.roster(reply) else {
+            return Ok(());
+        };
+        match standing.judge(&own_flags(self.config), &other, lead.source) {
+            Ruling::Stop => Err(standing.second_cluster(&other, lead.source)),
+            // Only a running member can rejoin.
+            _ => Ok(()),
+        }
     }
 
     /// Fails if a member with this data must not start.
     pub(super) async fn check(self, standing: Standing) -> Result<(), Fault> {
-        let urls = texts(&self.config.advertise_peer);
-        for (other, source) in self.listed_clusters(&standing).await {
-            // Only a running member can rejoin.
-            if standing.judge(&urls, &other, source) == Ruling::Stop {
-                return Err(standing.second_cluster(&other, source));
-            }
-        }
+        let leads = self.leads(&standing).into_iter();
+        try_join_all(leads.map(|lead| self.check_lead(&standing, lead))).await?;
 
         let config = self.config;
         let id = standing.own.member_id;
@@ -284,7 +291,8 @@ fn check_move(standing: &Standing, old: &str, new: &str) -> Result<(), Fault> {
 impl PeerPort for Network<'_> {
     fn clusters(&self) -> BoxFuture<'_, Vec<Reply>> {
         Box::pin(async move {
-            let mut replies = self.clusters_at(self.others.clone()).await;
+            let ask = |url| fetch_roster(&self.tls.dialer, url, &[]);
+            let mut replies = join_all(self.others.iter().map(ask)).await;
 
             // A caller may belong to a cluster that had this address before. So it only appears in the log.
             let mut callers = self.callers.urls();

@@ -1,6 +1,7 @@
 //! Starts a member's listeners and background tasks, and stops them in the right order.
 
 use std::future::Future;
+use std::ops::ControlFlow::Break;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -163,9 +164,8 @@ impl Running {
         self.background.spawn_graceful("memory", memory);
 
         self.prepare().await?;
-        // Two members that start at the same moment cannot answer each other's first question. Both answer by now, so at
-        // least one of them finds the other before it has acknowledged a write.
-        if let Some(end) = super::check_other_clusters(&self.member).await {
+        // A member that must stop should find that out before it has acknowledged a write.
+        if let Break(end) = super::other_clusters::check(&self.member).await {
             return end;
         }
         self.serve_clients(client, client_http);

@@ -21,13 +21,16 @@ DIFFERENCES = {
     "same-token": Difference("the cluster of this member runs already", "A founder does not start a new cluster"),
     "other-token": Difference('"fatal".*founded with another --initial-cluster-token', "A lone founder with the default token"),
     "founded-again": Difference("the cluster of this member runs without it", "A lone member that has lost its data exits"),
-    "restored-alone": Difference("this member is a cluster of its own", "A member that was restored or forced alone exits"),
+    "restored-alone": Difference("this member is a cluster of its own", "A member that was restored alone does not start"),
     "force-refused": Difference("would become a second cluster", "A member with `--force-new-cluster` does not start"),
-    "abandoned-recovery": Difference("the cluster was recovered without this member", "A cluster that was restored after a recovery"),
+    "recovered": Difference("the cluster was recovered without this member", "A member exits if a cluster that was recovered from its data"),
     "copy": Difference("is a copy of the data of member", "A copy of a data directory does not start"),
     "old-image": Difference("replaced by an older copy.*cannot replace it", "A member with an old disk image stops"),
     "db-is-a-directory": Difference("failed step: has-db", "`member/snap/db` is a directory"),
 }
+
+# The only cause for which such a plan may end with more histories than in etcd.
+REPORTED = {"reported": Difference("another cluster runs beside this one", "a member of etcd exits, and one of kv keeps serving")}
 
 
 def add(machine):
@@ -77,7 +80,10 @@ MANAGERS = {
 # Plans in which kv once ended worse. Some have a mistake, but none has an excuse.
 FINDINGS = {
     "old-members-return-after-a-force": "found:123 check kill:123 force:1 start:23 check",
-    "old-members-return-after-a-restore-and-a-force": f"{THREE} save kill:123 restore:123 start:23 check kill:23 force:1 start:23 check",
+    "abandoned-recovery": (
+        f"{THREE} save kill:123 force:1 unforce:1 announce-learner:2 kill:1 token restore:23/123 flags:23/123 start:23 check start:1 check"
+    ),
+    "old-majority-returns-beside-a-restored-member": f"{THREE} save kill:123 restore:1 start:1 check start:23 check",
     "force-after-a-restore-of-three": f"{THREE} save kill:123 restore:1/123 force:1 check",
     "forgotten-force-flag": f"{THREE} kill:123 force:1 wipe:23 {add(2)} {add(3)} check kill:123 start:1 start:23 check",
     "empty-founder-after-a-force": f"found:1 {add(2)} check kill:1 force:2 wipe:1 start:1 check",
@@ -126,15 +132,14 @@ WORSE = {
     "same-token": f"found:1 {add(2)} check wipe:2 found:23/123 check",
     "other-token": f"found:1 {add(2)} check save kill:12 token restore:12 start:12 check wipe:1 start:1 check",
     "founded-again": f"found:1 {add(2)} check kill:12 wipe:1 start:1 check start:2 check",
-    "restored-alone": f"{THREE} save kill:123 restore:1 start:1 check start:23 check",
+    "restored-alone": f"{THREE} save wipe:123 start:123 check stop:1 restore:1 start:1 check",
     "force-refused": f"{THREE} force:1 check",
     "missed-restore": "found:123 save kill:123 restore:13/123 start:13 check check start:2 check",
-    "abandoned-recovery": (
-        f"{THREE} save kill:123 force:1 unforce:1 announce-learner:2 kill:1 token restore:23/123 flags:23/123 start:23 check start:1 check"
-    ),
+    "recovered": f"{THREE} save check kill:123 token restore:1 force:1 unforce:1 announce-learner:2 start:23 check",
     "copy": f"{THREE} kill:123 copy:12 start:23 check",
     "old-image": "found:12 check keep:1 check putback:1 start:1 check",
     "db-is-a-directory": "found:1 check has-db:1 check",
+    "reported": f"{THREE} save kill:123 restore:123 start:23 check kill:23 force:1 start:23 check",
 }
 
 CASES = [Plan(name, line) for name, line in (MANAGERS | FINDINGS).items()]

@@ -20,7 +20,7 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 sys.path.append(str(HERE.parents[1] / "harness"))
-from cases import CASES, DIFFERENCES, WORSE
+from cases import CASES, DIFFERENCES, REPORTED, WORSE
 from launcher import ISOLATED, run
 from machines import evidence
 from plans import Plan, generate
@@ -103,7 +103,7 @@ class Runner:
     def perform(self, plan, side, logs, patience):
         folder = logs / side
         folder.mkdir()
-        awaited = DIFFERENCES[plan.name].evidence if side == "kv" and plan.name in WORSE else ""
+        awaited = (DIFFERENCES | REPORTED)[plan.name].evidence if side == "kv" and plan.name in WORSE else ""
         words = [HERE / "machines.py", plan.line, self.sides[side], self.sides["etcd"], patience, awaited]
         try:
             return json.loads(run(*ISOLATED, sys.executable, *words, cwd=folder))
@@ -118,9 +118,10 @@ class Runner:
             results = list(pool.map(lambda side: self.perform(plan, side, logs, patience), sides))
 
         verdict, detail = compare_with_promises(*results) if plan.needs_kv() else compare(plan, *results)
-        if verdict == "worse" and not plan.is_correct and detail not in ("more histories", "lost writes"):
+        if verdict == "worse" and not plan.is_correct and detail != "lost writes":
             found = evidence(logs / "kv", results[-1]["failed"])
-            causes = [name for name, difference in DIFFERENCES.items() if re.search(difference.evidence, found)]
+            allowed = REPORTED if detail == "more histories" else DIFFERENCES
+            causes = [name for name, difference in allowed.items() if re.search(difference.evidence, found)]
             if causes:
                 verdict, detail = "expected", causes[-1]
 
@@ -169,9 +170,9 @@ class Runner:
 
 def check_entries():
     page = (HERE.parents[2] / "docs/differences.md").read_text()
-    for name, difference in DIFFERENCES.items():
+    for name, difference in (DIFFERENCES | REPORTED).items():
         assert difference.entry in page, f"docs/differences.md has no entry for {name}: {difference.entry}"
-    assert DIFFERENCES.keys() == WORSE.keys(), "each expected difference needs a plan"
+    assert (DIFFERENCES | REPORTED).keys() == WORSE.keys(), "each expected difference needs a plan"
 
 
 def select(options):
