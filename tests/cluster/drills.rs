@@ -132,10 +132,10 @@ drills! {
     },
     emptied_members_start_before_the_recovered_one: Drill {
         fault: "cluster $founders; crash 1 2 3; once 1 --recover; move_aside 2 3; start 2 3; write 2 stray
-            start 1; for n in 2 3; do await is_stopped $n; done",
+            start 1; for n in 1 2 3; do logs $n 'another cluster runs beside this one'; done",
         health: 1,
-        doctor: "has never started",
-        remedy: "logs 2 'move its data directory aside, and start it as always'; move_aside 2 3; write 1 recovered; start 2 3",
+        doctor: "belong to different clusters",
+        remedy: "move_aside 2 3; write 1 recovered; start 2 3",
         keeps: "before recovered",
     },
     founders_are_gone_for_good: Drill {
