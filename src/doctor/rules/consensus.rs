@@ -282,7 +282,9 @@ pub(crate) fn other_cluster(cluster: &Cluster) -> Vec<Finding> {
         "If it is unrelated, correct the address by which one reaches the other: in a member list, --join or --initial-cluster.\n\
          If they should be one cluster, delete nothing: each may have writes that the other lacks.\n\
          To compare them, run this command again with the client URLs of both in --endpoints. A member that has had no \
-         leader since its start does not answer there: its log has its revision, in the line \"no quorum\".",
+         leader since its start does not answer there: its log has its revision, in the line \"no quorum\".\n\
+         This finding ends when you stop the side that you do not need. Its writes then stay only in its files: \
+         docs/guides/outage.md",
     )]
 }
 

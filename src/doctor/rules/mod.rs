@@ -33,6 +33,9 @@ const EXCLUSIVE: &[Rule] = &[
     ("mixed-programs", members::mixed_programs),
 ];
 
+/// The causes of an outage that are shown beside another cluster, because their advice replaces no member's data.
+const BESIDE_OTHER_CLUSTER: &[&str] = &["certificate", "disk-full", "no-space", "memory-full"];
+
 /// Causes that a member reports, or that its certificate or its data shows.
 const CAUSES: &[Rule] = &[
     ("stalled", performance::stalled),
@@ -130,6 +133,11 @@ pub fn examine(cluster: &Cluster) -> Vec<(&'static str, Finding)> {
         for (_, finding) in &mut found {
             settle_guess(finding, has_cause);
         }
+    }
+    if matches!(found[..], [("other-cluster", _)]) {
+        let mut causes = run(CAUSES, cluster);
+        causes.retain(|(name, _)| BESIDE_OTHER_CLUSTER.contains(name));
+        found.extend(causes);
     }
     if cluster.is_behind_proxy() {
         found.retain(|(name, _)| ["proxy", "clusters-differ"].contains(name));

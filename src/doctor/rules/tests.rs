@@ -441,9 +441,11 @@ fn each_rule_detects_its_condition() {
         (&["clusters-differ"], |c| {
             status(c, 2).header.as_mut().unwrap().cluster_id = 8;
         }),
-        (&["other-cluster"], |c| {
+        (&["other-cluster", "no-space"], |c| {
             let series = "kv_other_cluster{has_leader=\"true\",peer_urls=\"http://b:2380\"} 1";
             c.nodes[0].metrics = Metrics::parse(series);
+            alarm(c, AlarmType::Nospace);
+            alarm(c, AlarmType::Corrupt);
         }),
         (&["clusters-differ"], |c| {
             c.nodes[0].incarnation = Some("a".into());
