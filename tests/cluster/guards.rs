@@ -231,6 +231,36 @@ async fn stale_recovery_does_not_stop_a_cluster_that_was_restored_later() {
 
 #[tokio::test]
 #[ignore = "full set: slow"]
+async fn old_copy_with_a_learner_of_its_own_keeps_its_writes_and_both_sides_report() {
+    let dir = TempDir::new("copy-with-learner");
+    let mut servers = with_one_configuration(&dir, 3);
+    let data = servers[0].data_dir();
+    let sh = |line: String| run(&line, false).status.success();
+    assert!(servers[0].init().status.success());
+    assert!(sh(format!("cp -r {0} {0}.copy", data.display())));
+    servers.iter_mut().for_each(Server::restart);
+    servers.iter_mut().for_each(Server::kill);
+
+    let own = servers[0].peer_url();
+    set_join(&mut servers[0], &own);
+    servers[0].add_flag(format!("--data-dir={}.copy", data.display()));
+    servers[0].restart();
+    let endpoint = servers[0].client_url();
+    let add = format!(
+        "kv member add new --learner --peer-urls=http://127.0.0.1:1 --endpoints={endpoint}"
+    );
+    assert!(sh(format!("{add} --command-timeout=60s")));
+    put(&servers[0], "only here").await.expect("a put");
+
+    servers[1..].iter_mut().for_each(Server::spawn);
+    for server in &servers {
+        server.logged("another cluster runs beside this one").await;
+    }
+    assert_eq!(count(&servers[0]).await.expect("a count"), 1);
+}
+
+#[tokio::test]
+#[ignore = "full set: slow"]
 async fn old_copy_that_has_served_alone_stops_and_keeps_its_writes() {
     let dir = TempDir::new("old-copy");
     let mut servers = with_one_configuration(&dir, 3);

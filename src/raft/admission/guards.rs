@@ -21,19 +21,29 @@ use crate::peers::link::{Answer, Ask, request_member};
 use crate::peers::wire::{Connect, Lane};
 
 impl Standing {
-    /// Returns the standing of a running member. `None` while it is alone, and does not lead yet.
-    pub fn of(node: &Node) -> Option<Standing> {
+    /// Returns the standing of a running member. It counts as the only voter once it leads.
+    pub fn of(node: &Node) -> Standing {
         let is_sole_voter = node.is_settled_sole_voter();
         let machine = node.machine();
-        let standing = Standing {
+        Standing {
             own: node.identity(),
             cluster: machine.cluster.clone(),
             is_starting: false,
             is_forcing: false,
             is_sole_voter,
             is_unwritten: machine.is_unused(),
-        };
-        (is_sole_voter || standing.has_others()).then_some(standing)
+        }
+    }
+
+    /// Returns true if this member was forced or restored, and has no other member that has started.
+    pub fn is_recovered(&self) -> bool {
+        let cluster = &self.cluster;
+        // A restore forgets the former members. A cluster that has shrunk to one member does not.
+        let has_shrunk = cluster.removed().any(|id| cluster.has_started(id));
+        let is_founded = self.own.is_sole_founder() || cluster.is_imported();
+        self.is_sole_voter
+            && !self.has_others()
+            && (cluster.is_forced() || !is_founded && !has_shrunk)
     }
 
     /// Returns the error of a member that must not run beside `other`.

@@ -240,7 +240,9 @@ impl Disk {
         // If the former self had moved to this address, its removal has left no record of that.
         let was_removed = id == founder(machine).id && other.removed.iter().any(is_former_self);
         let has_run_there = was_removed || other.members.iter().any(is_former_self);
+        let is_backup = !other.is_recovered && other.descent.contains(&self.data.origin);
         self.data.has_one_founder
+            && !is_backup
             && self.data.is_alone()
             && other.origin != self.data.origin
             && has_run_there

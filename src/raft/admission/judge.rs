@@ -67,7 +67,8 @@ impl Standing {
         // The four cases. A removal by the member's own cluster arrives through the peer protocol instead.
         let is_removed = other.has_replaced(incarnation, id, &flags.urls);
         let is_old_copy = is_own && self.is_old_copy_of(other);
-        let is_founded_again = !is_own && self.is_founder() && other.has_had(id, flags);
+        let is_founded_again =
+            !is_own && self.may_be_founded_after(other) && other.has_had(id, flags);
         let should_join = may_refuse && source == Source::Join && other.started().count() > 1;
 
         let has_proof = is_removed || is_old_copy || is_founded_again || should_join;
@@ -77,38 +78,18 @@ impl Standing {
             Ruling::Stop
         } else if is_removed {
             Ruling::Leave
-        } else if is_own && !(is_alone && self.lacks_members_of(other)) {
+        } else if is_own && !self.is_split_from(other, source) {
             Ruling::Run
         } else {
             Ruling::Report
         }
     }
 
-    /// Returns true if `other` has a leader, and none of its members is about to exit for this member's recovery.
-    fn sees_working(&self, other: &Roster) -> bool {
-        let own = self.roster();
-        let exits = |peer: &Member| own.has_replaced(other.incarnation, peer.id, &peer.peer_urls);
-        other.has_leader && !other.started().any(exits)
-    }
-
-    fn lacks_members_of(&self, other: &Roster) -> bool {
-        other.members.iter().any(|new| !self.cluster.knows(new.id))
-    }
-
-    /// If each side has a change of members that the other lacks, either can be the copy. A force may be meant to drop
-    /// the later members.
-    fn is_old_copy_of(&self, other: &Roster) -> bool {
-        let is_gone = |id| other.removed.contains(&id);
-        let id = self.own.member_id;
-        let has_all_changes =
-            self.cluster.removed().all(is_gone) && (is_gone(id) || other.member(id).is_some());
-        has_all_changes && self.lacks_members_of(other) && (other.has_leader || !self.is_forcing)
-    }
-
-    /// An unrelated cluster can wait at this address too, so a call does not take a member from its peers.
-    fn can_rejoin(&self, source: Source) -> bool {
-        let is_free = source != Source::Caller || !self.has_others();
-        self.is_unwritten && is_free && !self.cluster.is_forced() && !self.is_forcing
+    /// Returns true if another member votes or has started, and no force is about to remove it.
+    pub fn has_others(&self) -> bool {
+        let mut ids = self.cluster.members().map(|member| member.id);
+        let has_started = ids.any(|id| id != self.own.member_id && self.cluster.has_started(id));
+        !self.is_forcing && (has_started || !self.is_sole_voter)
     }
 
     /// Returns true if this member has acknowledged nothing since it was founded or restored.
@@ -116,51 +97,51 @@ impl Standing {
         self.is_unwritten || self.cluster.incarnation() == 0 && !self.cluster.is_imported()
     }
 
-    /// Returns true if this member is fresh, and gives way to `other`. A backup does not yield to a cluster that
-    /// was founded empty without it.
+    /// Returns true if `other` has a leader, and none of its members is about to exit for this member's recovery.
+    fn sees_working(&self, other: &Roster) -> bool {
+        let mut own = Roster::of(self.own.cluster_id, &self.cluster);
+        own.has_leader = true;
+        let exits = |peer: &Member| own.has_replaced(other.incarnation, peer.id, &peer.peer_urls);
+        other.has_leader && !other.started().any(exits)
+    }
+
+    /// Returns true if one side is a lone member that lacks members of the other, although both have one incarnation.
+    fn is_split_from(&self, other: &Roster, source: Source) -> bool {
+        let has_grown = other.members.iter().any(|new| !self.cluster.knows(new.id));
+        has_grown && !self.has_others()
+            || source == Source::Members && !other.knows(self.own.member_id)
+    }
+
+    /// If each side has a change of members that the other lacks, either can be the copy.
+    fn is_old_copy_of(&self, other: &Roster) -> bool {
+        let has_grown = other.members.iter().any(|new| !self.cluster.knows(new.id));
+        let has_additions = self.cluster.members().all(|member| other.knows(member.id));
+        let has_removals = self.cluster.removed().all(|id| other.removed.contains(&id));
+        // A force may be meant to drop the later members.
+        has_grown && has_additions && has_removals && (other.has_leader || !self.is_forcing)
+    }
+
+    /// Returns true if this member has founded its cluster alone and empty, and `other` is no mere backup of it.
+    fn may_be_founded_after(&self, other: &Roster) -> bool {
+        let is_chosen = self.is_forcing || self.cluster.is_forced() || self.cluster.is_imported();
+        let is_backup = !other.is_forced && other.ancestors.contains(&self.cluster.incarnation());
+        self.own.is_sole_founder() && !is_chosen && !is_backup
+    }
+
+    /// An unrelated cluster can wait at this address too, so a call does not take a member from its peers.
+    fn can_rejoin(&self, source: Source) -> bool {
+        let is_free = source != Source::Caller || !self.has_others();
+        self.is_unwritten && is_free && !self.cluster.is_forced()
+    }
+
+    /// Returns true if this member is fresh, and gives way to `other`. A backup does not yield to a cluster that was
+    /// founded empty without it.
     fn yields(&self, flags: &OwnFlags, other: &Roster) -> bool {
         let has_run_there = other.started().any(|member| is_at(member, &flags.urls));
-        self.is_fresh() && (self.is_unwritten || has_run_there || other.is_restored_alone())
-    }
-
-    /// Returns true if this member keeps other members. Those that a recovery has added count once they have started.
-    pub fn has_others(&self) -> bool {
-        let ids = self.cluster.members().map(|member| member.id);
-        ids.ne([self.own.member_id]) && !self.is_forcing && !self.is_recovered()
-    }
-
-    /// Returns true if this member was forced or restored, and has no other member that has started.
-    pub fn is_recovered(&self) -> bool {
-        let cluster = &self.cluster;
-        let has_started = |id| id != self.own.member_id && cluster.has_started(id);
-        if !self.is_sole_voter || cluster.members().any(|member| has_started(member.id)) {
-            return false;
-        }
-
-        // A restore forgets the former members. A cluster that has shrunk to one member does not.
-        let is_founded = self.own.is_sole_founder() || cluster.is_imported();
-        cluster.is_forced() || !is_founded && !cluster.removed().any(has_started)
-    }
-
-    /// Returns true if this member has founded its cluster alone and empty. Only that can happen without a decision.
-    fn is_founder(&self) -> bool {
-        let is_chosen = self.is_forcing || self.cluster.is_forced() || self.cluster.is_imported();
-        self.own.is_sole_founder() && !is_chosen
-    }
-
-    /// Describes this member's cluster, as it will be after a pending force.
-    fn roster(&self) -> Roster {
-        let mut roster = Roster::of(self.own.cluster_id, &self.cluster);
-        roster.has_leader = true;
-        if self.is_forcing {
-            roster.is_forced = true;
-            roster.ancestors = self.cluster.lineage();
-            let others = roster
-                .members
-                .extract_if(.., |member| member.id != self.own.member_id);
-            roster.removed.extend(others.map(|member| member.id));
-        }
-        roster
+        let is_restored = |member: &Member| other.cluster_id != cluster_id(&[member.id]);
+        let is_restored_alone =
+            other.removed.is_empty() && matches!(&other.members[..], [one] if is_restored(one));
+        self.is_unwritten || self.is_fresh() && (has_run_there || is_restored_alone)
     }
 }
 
@@ -187,12 +168,6 @@ impl Roster {
         }
         let is_former_self = |member: &Member| member.id == id && is_at(member, &flags.urls);
         self.started().count() > 1 && self.started().any(is_former_self)
-    }
-
-    /// Returns true if the cluster has only ever had one member, and that member has not founded it.
-    fn is_restored_alone(&self) -> bool {
-        let is_restored = |member: &Member| self.cluster_id != cluster_id(&[member.id]);
-        self.removed.is_empty() && matches!(&self.members[..], [member] if is_restored(member))
     }
 }
 

@@ -103,8 +103,9 @@ impl Roster {
         Vec::from_iter(urls).join(", ")
     }
 
-    fn member(&self, id: u64) -> Option<&Member> {
-        self.members.iter().find(|member| member.id == id)
+    /// Returns true if `id` is a member, or was one.
+    fn knows(&self, id: u64) -> bool {
+        self.members.iter().any(|member| member.id == id) || self.removed.contains(&id)
     }
 
     fn started(&self) -> impl Iterator<Item = &Member> {

@@ -353,7 +353,7 @@ impl<L: LeaseService> Connection<L> {
             last: node.log().reached(),
             term: node.log().saved_term(),
             is_new: node.0.is_new,
-            is_alone_without_sender: node.log().is_alone() && !node.cluster().knows(from),
+            is_alone_without_sender: node.log().is_sole_voter() && !node.cluster().knows(from),
         };
 
         let has_started = || node.state().cluster().has_started(from);

@@ -23,7 +23,7 @@ pub(crate) struct Receiver {
     pub(crate) term: u64,
     /// True if the receiver started without a log, and the cluster admitted it.
     pub(crate) is_new: bool,
-    /// True if the receiver is the only member, and has never known the sender. It may then have the only copy of
+    /// True if the receiver is the only voter, and has never known the sender. It may then have the only copy of
     /// acknowledged writes, so the sender must neither overwrite its log nor start a repair.
     pub(crate) is_alone_without_sender: bool,
 }

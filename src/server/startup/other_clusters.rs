@@ -117,9 +117,7 @@ pub(super) async fn check(member: &Member) -> ControlFlow<End, Report> {
     let mut report = Report::new();
 
     // A member may have joined during the requests, or a client may have written.
-    let Some(standing) = Standing::of(&member.node) else {
-        return Continue(report);
-    };
+    let standing = Standing::of(&member.node);
     // A restricted client could pose as a cluster. A cluster that was founded by accident has no users.
     let trusts_callers = verifies_peers(config, &member.tls) || !member.data.is_auth_enabled();
 
@@ -142,8 +140,8 @@ pub(super) async fn check(member: &Member) -> ControlFlow<End, Report> {
 
 fn stop(member: &Member, standing: &Standing, other: &Roster, source: Source) -> Fault {
     let fault = standing.second_cluster(other, source);
-    // The next start can ask the addresses in the flags again, but not a caller.
-    if source != Source::Caller {
+    // A start asks only the addresses in the flags before it serves.
+    if matches!(source, Source::Join | Source::InitialCluster) {
         return fault;
     }
     repair::of(&member.config).report_divergence(&fault, member.node.clock().wall_ms())
@@ -165,18 +163,10 @@ fn leave(member: &Member, ruling: Ruling) -> ShutdownCause {
 async fn find(member: &Member) -> Vec<(Roster, Source)> {
     let config = &member.config;
     let node = &member.node;
-    let mut leads = match Standing::of(node) {
-        Some(standing) if !standing.has_others() => {
-            Network::new(config, &member.tls).leads(&standing)
-        }
-        _ => {
-            let urls = node.foreign_urls();
-            Lead::all(
-                urls.iter().flat_map(|url| Url::parse(url)).collect(),
-                Source::Members,
-            )
-        }
-    };
+    let foreign = node.foreign_urls();
+    let foreign = foreign.iter().flat_map(|url| Url::parse(url)).collect();
+    let mut leads = Lead::all(foreign, Source::Members);
+    leads.extend(Network::new(config, &member.tls).leads(&Standing::of(node)));
     // A member that is still joining cannot tell its own cluster from another.
     if node.cluster().incarnation() != 0 {
         let callers = member.callers.within(CALLER_LIFETIME);
