@@ -1,7 +1,7 @@
 //! Finds the chains of an archive, and their periods. It reads only names and JSON files, so it needs no key.
 
 use std::cmp::{Ordering, Reverse};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bytes::Bytes;
@@ -16,6 +16,10 @@ use super::{Error, Result, codec, format_time, segment};
 
 /// The version of the archive's format.
 const FORMAT: u64 = 1;
+
+/// The end of a history is compared with at most this many later ones, because each comparison downloads a base. That
+/// allows for several empty starts before the right restore.
+pub(super) const MAX_SEQUELS: usize = 8;
 
 pub(super) const STARTED: &str = "started";
 pub(super) const BASE: &str = "base";
@@ -60,7 +64,7 @@ impl fmt::Display for Moment {
 }
 
 /// Chains of the same history agree on each revision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct History {
     /// The cluster ID. For kv, it is combined with the incarnation, which each restore changes.
     pub(super) cluster: u64,
@@ -113,7 +117,7 @@ pub(super) struct Test {
     pub(super) keys: Option<u64>,
     /// The chain whose base was compared.
     pub(super) compared_with: Option<String>,
-    /// If this chain ends a history: the first chain of each later one, and whether its base has all of these keys.
+    /// If this chain ends a history: the first chain of each next one, and whether its base has all of these keys.
     #[serde(default)]
     pub(super) continued_in: BTreeMap<String, bool>,
     pub(super) error: Option<String>,
@@ -226,6 +230,52 @@ impl Chain {
     }
 }
 
+/// The moments up to which some chains were complete, in the order of their times.
+pub(super) struct Timeline(Vec<Moment>);
+
+impl Timeline {
+    pub(super) fn of<'a>(chains: impl IntoIterator<Item = &'a Chain>) -> Timeline {
+        let mut moments = Vec::new();
+        for chain in chains {
+            moments.push(chain.manifest.base);
+            moments.extend(chain.segments.iter().map(|name| name.end));
+        }
+        moments.sort_by_key(|moment| moment.time_ms);
+        Timeline(moments)
+    }
+
+    /// Returns the last moment before the base of `first`.
+    fn before(&self, first: &Manifest) -> Option<&Moment> {
+        let is_earlier = |moment: &Moment| moment.time_ms < first.base.time_ms;
+        self.0[..self.0.partition_point(is_earlier)].last()
+    }
+
+    /// Returns true if the base of `first` has no change from the earlier part of this timeline. It need not be empty:
+    /// clients may be faster than the archiver. etcd records no times, so there it must have no change at all.
+    pub(super) fn is_missing_from(&self, first: &Manifest) -> bool {
+        let last_seen = self.before(first).map(|moment| moment.time_ms);
+        // A recovery raises the revision. That shows even after clients have changed each key.
+        let has_only_new_changes =
+            first.oldest_change_ms > last_seen && first.base.revision < REVISION_MARGIN;
+        last_seen.is_some() && (first.base.revision == 1 || has_only_new_changes)
+    }
+
+    /// Returns true if the base of `first` has the revision that this timeline had then.
+    fn may_include(&self, first: &Manifest) -> bool {
+        self.before(first)
+            .is_some_and(|moment| moment.revision == first.base.revision)
+    }
+}
+
+/// The positions of a history's chains in [`Catalog::chains`].
+struct Positions {
+    all: Vec<usize>,
+    /// The chain that ends last.
+    end: usize,
+}
+
+/// An archive can have thousands of histories, because each start of an archiver can begin one. So no decision may
+/// compare each history with all others.
 #[derive(Default)]
 pub(super) struct Catalog {
     /// The oldest first.
@@ -236,6 +286,8 @@ pub(super) struct Catalog {
     pub(super) remnants: Vec<(String, i64)>,
     /// When an archiver last began to take a snapshot. A damaged chain does not count: it must be replaced at once.
     pub(super) started_ms: Option<i64>,
+    by_history: BTreeMap<History, Positions>,
+    by_id: BTreeMap<String, usize>,
 }
 
 impl Catalog {
@@ -273,10 +325,26 @@ impl Catalog {
             }
         }
 
-        catalog
-            .chains
-            .sort_by_key(|chain| chain.manifest.base.time_ms);
-        Ok(catalog)
+        Ok(catalog.indexed())
+    }
+
+    /// Sorts the chains, and records their positions.
+    pub(super) fn indexed(mut self) -> Catalog {
+        self.chains.sort_by_key(|chain| chain.manifest.base.time_ms);
+
+        for (at, chain) in self.chains.iter().enumerate() {
+            let positions = self.by_history.entry(chain.manifest.history);
+            let positions = positions.or_insert(Positions {
+                all: Vec::new(),
+                end: at,
+            });
+            positions.all.push(at);
+            if chain.end >= self.chains[positions.end].end {
+                positions.end = at;
+            }
+            self.by_id.insert(chain.id.clone(), at);
+        }
+        self
     }
 
     /// Returns the chain `id`, or all chains.
@@ -302,12 +370,10 @@ impl Catalog {
 
     /// Returns the chains of the same history that began after `chain`.
     pub(super) fn after<'a>(&'a self, chain: &'a Chain) -> impl Iterator<Item = &'a Chain> {
-        let later = self
-            .chains
-            .iter()
-            .skip_while(|other| other.id != chain.id)
-            .skip(1);
-        later.filter(|other| other.manifest.history == chain.manifest.history)
+        let all = &self.by_history[&chain.manifest.history].all;
+        let own = self.by_id[&chain.id];
+        let later = &all[all.partition_point(|at| *at <= own)..];
+        later.iter().map(|at| &self.chains[*at])
     }
 
     /// Returns the chain that ends at the latest time.
@@ -332,99 +398,83 @@ impl Catalog {
 
     /// Returns the histories, the oldest first.
     pub(super) fn histories(&self) -> Vec<History> {
-        let mut histories = Vec::new();
-        for chain in &self.chains {
-            if !histories.contains(&chain.manifest.history) {
-                histories.push(chain.manifest.history);
-            }
-        }
+        let mut histories = Vec::from_iter(self.by_history.keys().copied());
+        histories.sort_by_cached_key(|history| self.by_history[history].all[0]);
         histories
     }
 
     /// Returns the chains of `history`, the oldest first.
     pub(super) fn chains_of(&self, history: History) -> impl Iterator<Item = &Chain> {
-        let chains = self.chains.iter();
-        chains.filter(move |chain| chain.manifest.history == history)
+        let all = &self.by_history[&history].all;
+        all.iter().map(|at| &self.chains[*at])
+    }
+
+    /// Returns the manifest of the oldest chain of `history`.
+    pub(super) fn first_of(&self, history: History) -> &Manifest {
+        &self.chains[self.by_history[&history].all[0]].manifest
     }
 
     /// Returns the chain that ends last in `history`.
     pub(super) fn end_of(&self, history: History) -> &Chain {
-        let last = self.chains_of(history).max_by_key(|chain| chain.end);
-        last.expect("a history has a chain")
+        &self.chains[self.by_history[&history].end]
     }
 
-    /// If `chain` ends its history, returns the first chain that each other history has begun after it.
+    /// If `chain` ends its history, returns the first chain that each of the next other histories has begun after it.
     pub(super) fn sequels(&self, chain: &Chain) -> Vec<&Chain> {
         let own = chain.manifest.history;
-        let began_later =
-            |other: &&Chain| other.manifest.base.time_ms > chain.manifest.base.time_ms;
-        let mut others = self.histories();
-        others.retain(|other| *other != own && self.end_of(own).id == chain.id);
+        if self.end_of(own).id != chain.id {
+            return Vec::new();
+        }
 
-        let first_after = |other| self.chains_of(other).find(began_later);
-        others.into_iter().filter_map(first_after).collect()
+        let is_earlier = |other: &Chain| other.manifest.base.time_ms <= chain.manifest.base.time_ms;
+        let later = self.chains[self.chains.partition_point(is_earlier)..].iter();
+        let mut seen = BTreeSet::from([own]);
+        let firsts = later.filter(|other| seen.insert(other.manifest.history));
+        firsts.take(MAX_SEQUELS).collect()
     }
 
-    /// Returns true if `later` is known to continue the data of `history`, directly or through other histories.
+    /// Returns the histories that are known to continue the data of `history` directly. Each ends later.
     ///
     /// Revisions and times cannot show that: an empty cluster soon passes the revision of an old one, and a restore can
     /// be a year old. So the only evidence is a test restore that has found each last key of `history` in a later base.
-    pub(super) fn continues(&self, later: History, history: History) -> bool {
+    fn successors(&self, history: History) -> impl Iterator<Item = History> {
         let last = self.end_of(history);
-        let test = last.test.as_ref();
-        let Some(test) = test.filter(|test| last.has_passed() && test.revision == last.newest)
-        else {
-            return false;
-        };
+        let test = last.test.iter();
+        let test = test.filter(|test| last.has_passed() && test.revision == last.newest);
 
-        let has_all_keys = |next: &&Chain| test.continued_in.get(&next.id) == Some(&true);
-        let sequels = self.chains.iter().filter(has_all_keys);
-        sequels.filter(|next| next.has_passed()).any(|next| {
-            let next = next.manifest.history;
-            self.ends_before(history, next) && (next == later || self.continues(later, next))
-        })
+        let tried = test.flat_map(|test| &test.continued_in);
+        let found = tried.filter(|(_, has_all_keys)| **has_all_keys);
+        let sequels = found.filter_map(|(id, _)| Some(&self.chains[*self.by_id.get(id)?]));
+        let passed = sequels.filter(|next| next.has_passed());
+        let histories = passed.map(|next| next.manifest.history);
+        histories.filter(move |next| self.ends_before(history, *next))
+    }
+
+    /// Returns `later`, and the histories whose data it is known to continue, directly or through other histories.
+    pub(super) fn continued_by(&self, later: History) -> BTreeSet<History> {
+        // In this order, each history is decided after its successors.
+        let mut histories = self.histories();
+        histories.sort_by_cached_key(|history| Reverse(self.end_of(*history).end.time_ms));
+
+        let mut continued = BTreeSet::from([later]);
+        for history in histories {
+            if self
+                .successors(history)
+                .any(|next| continued.contains(&next))
+            {
+                continued.insert(history);
+            }
+        }
+        continued
     }
 
     /// Returns true if any history is known to continue the data of `history`.
     pub(super) fn is_continued(&self, history: History) -> bool {
-        let mut others = self.histories().into_iter();
-        others.any(|later| self.continues(later, history))
+        self.successors(history).next().is_some()
     }
 
     pub(super) fn ends_before(&self, history: History, other: History) -> bool {
         self.end_of(history).end.time_ms < self.end_of(other).end.time_ms
-    }
-
-    /// Returns true if the first base of `history` has no change from the time of `earlier`. It need not be empty:
-    /// clients may be faster than the archiver. etcd records no times, so there it must have no change at all.
-    pub(super) fn began_without(&self, history: History, earlier: History) -> bool {
-        let (first, last_seen) = self.start_after(history, earlier);
-        let last_seen = last_seen.map(|moment| moment.time_ms);
-        // A recovery raises the revision. That shows even after clients have changed each key.
-        let has_only_new_changes =
-            first.oldest_change_ms > last_seen && first.base.revision < REVISION_MARGIN;
-        last_seen.is_some() && (first.base.revision == 1 || has_only_new_changes)
-    }
-
-    /// Returns true if `history` began with the ID and the revision that `earlier` had then. A second archiver begins such a
-    /// history for an etcd that is idle and compacted.
-    fn may_be_the_same(&self, history: History, earlier: History) -> bool {
-        let (first, last_seen) = self.start_after(history, earlier);
-        history.cluster == earlier.cluster
-            && last_seen.is_some_and(|moment| moment.revision == first.base.revision)
-    }
-
-    /// Returns the first manifest of `history`, and up to where `earlier` was archived at that time.
-    fn start_after(&self, history: History, earlier: History) -> (&Manifest, Option<Moment>) {
-        let first = self.chains_of(history).next();
-        let first = &first.expect("a history has a chain").manifest;
-        let moments = self.chains_of(earlier).flat_map(|chain| {
-            let ends = chain.segments.iter().map(|name| name.end);
-            ends.chain([chain.manifest.base])
-        });
-
-        let before = moments.filter(|moment| moment.time_ms < first.base.time_ms);
-        (first, before.max_by_key(|moment| moment.time_ms))
     }
 
     /// Describes the problem if the archiver has returned to a history from which the cluster was recovered or restored.
@@ -434,8 +484,14 @@ impl Catalog {
         let followed = self.newest()?.manifest.history;
         let newest_first = self.histories().into_iter().rev();
         let mut later = newest_first.take_while(|history| *history != followed);
+
+        let timeline = Timeline::of(self.chains_of(followed));
         let recovered = later.find(|history| {
-            !self.began_without(*history, followed) && !self.may_be_the_same(*history, followed)
+            let first = self.first_of(*history);
+            // A second archiver begins such a history for an etcd that has compacted the archive's last revision.
+            let may_be_the_same =
+                history.cluster == followed.cluster && timeline.may_include(first);
+            !timeline.is_missing_from(first) && !may_be_the_same
         })?;
         Some(format!(
             "the archiver follows the history {followed} again, although a recovery or a restore has replaced it with {recovered}"

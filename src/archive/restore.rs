@@ -11,9 +11,12 @@ use kv_state::machine::founding::unused_revision;
 use kv_text::quote_for_shell;
 use serde_json::json;
 
-use super::catalog::{Catalog, Chain, History, Moment, start_of};
+use super::catalog::{Catalog, Chain, History, Moment, Timeline, start_of};
 use super::replay::Replayer;
 use super::{Archive, Error, Location, Result, format_time, now_ms, status};
+
+/// A list of histories replays at most this many untested chains, to count their keys. Each replay downloads a base.
+const MAX_COUNTED: usize = 3;
 
 /// Write a snapshot of the latest or of an earlier moment
 ///
@@ -149,8 +152,15 @@ pub(super) async fn restore(
     let catalog = Catalog::read(&archive.bucket).await?;
     if let Some(reason) = need_for_a_choice(&catalog, request) {
         let mut text = format!("{reason}; choose a chain with --chain");
-        for chain in last_chains(&catalog) {
-            let summary = summary(&catalog, chain, count_keys(archive, chain, file).await.ok());
+        let mut replays = 0;
+        for (chain, began_empty) in last_chains(&catalog) {
+            let mut keys = counted_keys(chain);
+            if keys.is_none() && replays < MAX_COUNTED {
+                replays += 1;
+                keys = count_keys(archive, chain, file).await.ok();
+            }
+
+            let summary = summary(&catalog, chain, began_empty, keys);
             let command = request.command;
             text += &format!(
                 "\n{summary}\n  To restore its end:  {command} --chain={}",
@@ -168,12 +178,12 @@ pub(super) async fn restore(
 
     let (chain, point) = choose(&catalog, request)?;
     let mut others = last_chains(&catalog);
-    others.retain(|other| other.manifest.history != chain.manifest.history);
-    let line = |other: &&Chain| {
-        let summary = summary(&catalog, other, counted_keys(other));
+    others.retain(|(other, _)| other.manifest.history != chain.manifest.history);
+    let line = |(other, began_empty): (&Chain, bool)| {
+        let summary = summary(&catalog, other, began_empty, counted_keys(other));
         format!("\n{summary}:  --chain={}", other.id)
     };
-    let other_histories = others.iter().map(line).collect();
+    let other_histories = others.into_iter().map(line).collect();
 
     let explain = |error, intact| match error {
         Error::Damaged(reason) => Error::Damaged(reason + &nearest(&catalog, chain, intact, point)),
@@ -220,7 +230,7 @@ pub(super) async fn restore(
 }
 
 /// Returns why the request must name a chain, if the archive has several histories.
-fn need_for_a_choice(catalog: &Catalog, request: &Request<'_>) -> Option<String> {
+pub(super) fn need_for_a_choice(catalog: &Catalog, request: &Request<'_>) -> Option<String> {
     if request.chain.is_some() {
         return None;
     }
@@ -245,10 +255,11 @@ fn need_for_a_choice(catalog: &Catalog, request: &Request<'_>) -> Option<String>
     }
 
     others.retain(|other| !catalog.ends_before(chosen, *other));
-    let doubted = others
-        .iter()
-        .rfind(|other| !catalog.continues(chosen, **other))?;
-    let how = if catalog.began_without(chosen, *doubted) {
+    let continued = catalog.continued_by(chosen);
+    let doubted = others.iter().rfind(|other| !continued.contains(other))?;
+
+    let timeline = Timeline::of(catalog.chains_of(*doubted));
+    let how = if timeline.is_missing_from(catalog.first_of(chosen)) {
         "began empty, without"
     } else {
         "is not known to have all of"
@@ -267,32 +278,30 @@ fn chain_at(catalog: &Catalog, to: Option<Point>) -> Option<&Chain> {
     }
 }
 
-/// Returns the last chain of each history. The newest is first, but those that began empty are last.
-fn last_chains(catalog: &Catalog) -> Vec<&Chain> {
-    let mut histories = catalog.histories();
-    histories.reverse();
-    histories.sort_by_key(|history| began_empty(catalog, *history));
-    Vec::from_iter(histories.into_iter().map(|history| catalog.end_of(history)))
-}
+/// Returns the last chain of each history, and whether that history began without any earlier data. The newest is
+/// first, but those that began empty are last.
+pub(super) fn last_chains(catalog: &Catalog) -> Vec<(&Chain, bool)> {
+    let timeline = Timeline::of(&catalog.chains);
+    let mut ends = Vec::new();
+    for history in catalog.histories().into_iter().rev() {
+        let began_empty = timeline.is_missing_from(catalog.first_of(history));
+        ends.push((catalog.end_of(history), began_empty));
+    }
 
-/// Returns true if `history` began without the data of each history before it.
-fn began_empty(catalog: &Catalog, history: History) -> bool {
-    let histories = catalog.histories();
-    let mut earlier = histories.iter().take_while(|other| **other != history);
-    histories[0] != history && earlier.all(|other| catalog.began_without(history, *other))
+    ends.sort_by_key(|(_, began_empty)| *began_empty);
+    ends
 }
 
 /// Describes the history that `last` ends, with `keys` keys.
-fn summary(catalog: &Catalog, last: &Chain, keys: Option<u64>) -> String {
+fn summary(catalog: &Catalog, last: &Chain, began_empty: bool, keys: Option<u64>) -> String {
     let history = last.manifest.history;
-    let first = catalog.chains_of(history).next().unwrap_or(last);
-    let began = if began_empty(catalog, history) {
+    let began = if began_empty {
         "began empty at"
     } else {
         "is archived from"
     };
 
-    let since = format_time(first.manifest.base.time_ms);
+    let since = format_time(catalog.first_of(history).base.time_ms);
     let keys = keys.map(|keys| format!(" with {}", kv_text::counted(keys as usize, "key")));
     format!(
         "History {history} {began} {since}, and ends{} in {}",
@@ -307,12 +316,8 @@ fn counted_keys(chain: &Chain) -> Option<u64> {
     test.keys.filter(|_| test.revision == chain.end.revision)
 }
 
-/// Returns the number of keys at the end of `chain`. Replays it beside `file`, unless a test has counted them.
+/// Returns the number of keys at the end of `chain`. Replays it beside `file`.
 async fn count_keys(archive: &Archive, chain: &Chain, file: &Path) -> Result<u64> {
-    if let Some(keys) = counted_keys(chain) {
-        return Ok(keys);
-    }
-
     let mut replayer = Replayer::load(archive, chain, Scratch::beside(file)?).await?;
     replayer.advance(Point::Revision(i64::MAX)).await?;
     Ok(replayer.keys().await)

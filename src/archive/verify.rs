@@ -143,7 +143,9 @@ pub(super) fn untested<'a>(archive: &Archive, catalog: &'a Catalog) -> Vec<&'a C
         let sequels = readable_sequels(archive, catalog, chain);
         let is_current = |test: &Test| {
             let was_tried = |next: &&Chain| test.continued_in.contains_key(&next.id);
-            let knows_sequels = test.error.is_some() || sequels.iter().all(was_tried);
+            let knows_sequels = test.error.is_some()
+                || catalog.is_continued(chain.manifest.history)
+                || sequels.iter().all(was_tried);
             test.segments == chain.segments.len()
                 && test.compared_with.as_ref() == next
                 && knows_sequels
@@ -198,16 +200,20 @@ pub(super) async fn test_and_record(
 pub(super) fn expired(catalog: &Catalog, keep: Duration) -> Vec<&str> {
     let is_misled = catalog.return_to_a_replaced_cluster().is_some();
     let is_recent = |test: &Test| age(test.time_ms) < TEST_VALIDITY;
+    let has_just_passed =
+        |chain: &&Chain| chain.has_passed() && chain.test.as_ref().is_some_and(is_recent);
+    let newest_first = catalog.chains.iter().rev();
+    let just_passed = Vec::from_iter(newest_first.filter(has_just_passed));
+
     let is_expired = |chain: &&Chain| {
-        let replaces = |later: &Chain| {
-            let has_just_passed = later.has_passed() && later.test.as_ref().is_some_and(is_recent);
+        let replaces = |later: &&Chain| {
             let began_later = later.manifest.base.time_ms > chain.manifest.base.time_ms;
             let is_behind = later.manifest.history == chain.manifest.history
                 && later.end.revision < chain.end.revision;
-            has_just_passed && began_later && !is_behind
+            began_later && !is_behind
         };
         let is_old = !keep.is_zero() && age(chain.end.time_ms) > keep;
-        is_old && catalog.chains.iter().any(replaces) && !may_be_the_only_copy(catalog, chain)
+        is_old && just_passed.iter().any(replaces) && !may_be_the_only_copy(catalog, chain)
     };
     let chains = catalog
         .chains

@@ -1,6 +1,7 @@
 //! Archives in a directory, written from a model of a cluster. `tests/archive/` has the tests with real processes.
 
 mod histories;
+mod scale;
 
 use std::collections::BTreeMap;
 use std::fs;
