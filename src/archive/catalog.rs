@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use kv_client::history::Point;
 use kv_state::machine::founding::REVISION_MARGIN;
 use serde::de::DeserializeOwned;
@@ -20,6 +21,9 @@ const FORMAT: u64 = 1;
 /// The end of a history is compared with at most this many later ones, because each comparison downloads a base. That
 /// allows for several empty starts before the right restore.
 pub(super) const MAX_SEQUELS: usize = 8;
+
+/// Maximum number of folders that are read at once. Each takes three round trips to S3.
+const CONCURRENT_READS: usize = 64;
 
 pub(super) const STARTED: &str = "started";
 pub(super) const BASE: &str = "base";
@@ -159,16 +163,22 @@ impl Chain {
             manifest,
         };
 
-        for object in objects {
-            if let Some(name) = segment::Name::parse(&object.name) {
-                chain.add_segment(name);
-            } else if object.name.starts_with(TEST_PREFIX) {
-                let path = format!("{id}/{}", object.name);
-                match from_json(&path, &bucket.get(&path).await?) {
-                    Ok(test) => chain.add_test(test),
-                    Err(error @ Error::Damaged(_)) => chain.damage = Some(error.to_string()),
-                    Err(error) => return Err(error),
+        let names = objects.iter().map(|object| &object.name);
+        for name in names.clone().filter_map(|name| segment::Name::parse(name)) {
+            chain.add_segment(name);
+        }
+
+        for name in names.rev().filter(|name| name.starts_with(TEST_PREFIX)) {
+            let path = format!("{id}/{name}");
+            match from_json::<Test>(&path, &bucket.get(&path).await?) {
+                // A test passes only if the chain has each segment that an earlier test has seen.
+                Ok(test) if test.error.is_none() => {
+                    chain.add_test(test);
+                    break;
                 }
+                Ok(test) => chain.add_test(test),
+                Err(error @ Error::Damaged(_)) => chain.damage = Some(error.to_string()),
+                Err(error) => return Err(error),
             }
         }
         Ok(chain)
@@ -184,13 +194,13 @@ impl Chain {
         }
     }
 
-    /// Tests are listed after the segments.
+    /// Needs all segments, and the newest test first.
     fn add_test(&mut self, test: Test) {
         if test.segments > self.segments.len() {
             self.note_missing_segment();
         }
         self.newest = self.newest.max(test.revision);
-        self.test = Some(test);
+        self.test.get_or_insert(test);
     }
 
     fn note_missing_segment(&mut self) {
@@ -292,39 +302,45 @@ pub(super) struct Catalog {
 
 impl Catalog {
     pub(super) async fn read(bucket: &Bucket) -> Result<Catalog> {
-        let mut catalog = Catalog::default();
-        let folders = bucket.folders().await?;
-        for id in folders.into_iter().filter(|name| is_id(name)) {
+        let ids = bucket
+            .folders()
+            .await?
+            .into_iter()
+            .filter(|name| is_id(name));
+        let reads = stream::iter(ids).map(async |id| {
             let objects = bucket.list(&id).await?;
-            let find = |name| objects.iter().find(|object| object.name == name);
+            let chain = if is_remnant(&objects) {
+                None
+            } else {
+                Some(Chain::read(bucket, &id, &objects).await)
+            };
+            Ok::<_, Error>((id, objects, chain))
+        });
+        let mut reads = reads.buffered(CONCURRENT_READS);
+
+        let mut catalog = Catalog::default();
+        while let Some((id, objects, chain)) = reads.try_next().await? {
+            let started = objects.iter().find(|object| object.name == STARTED);
             let started_ms = catalog
                 .started_ms
-                .max(find(STARTED).map(|object| object.modified_ms));
+                .max(started.map(|object| object.modified_ms));
 
-            // The manifest is written before the segments. Retention deletes `started`, and then the manifest.
-            let has_segments = objects
-                .iter()
-                .any(|object| segment::Name::parse(&object.name).is_some());
-            let is_remnant = find(MANIFEST).is_none() && (find(STARTED).is_none() || !has_segments);
-            if is_remnant {
-                let changed_ms = objects.iter().map(|object| object.modified_ms).max();
-                catalog
-                    .remnants
-                    .extend(changed_ms.map(|time_ms| (id, time_ms)));
-                catalog.started_ms = started_ms;
-                continue;
-            }
-
-            match Chain::read(bucket, &id, &objects).await {
-                Err(Error::Damaged(reason)) => catalog.broken.push((id, reason)),
-                Ok(chain) if chain.damage.is_some() => catalog.chains.push(chain),
-                chain => {
+            match chain {
+                None => {
+                    let changed_ms = objects.iter().map(|object| object.modified_ms).max();
+                    catalog
+                        .remnants
+                        .extend(changed_ms.map(|time_ms| (id, time_ms)));
+                    catalog.started_ms = started_ms;
+                }
+                Some(Err(Error::Damaged(reason))) => catalog.broken.push((id, reason)),
+                Some(Ok(chain)) if chain.damage.is_some() => catalog.chains.push(chain),
+                Some(chain) => {
                     catalog.started_ms = started_ms;
                     catalog.chains.push(chain?);
                 }
             }
         }
-
         Ok(catalog.indexed())
     }
 
@@ -511,6 +527,13 @@ pub(super) fn new_id() -> String {
 /// Returns the time in the ID of a chain. Such texts sort like their times.
 pub(super) fn start_of(id: &str) -> &str {
     &id[..16]
+}
+
+/// The manifest is written before the segments. Retention deletes `started`, and then the manifest.
+fn is_remnant(objects: &[Object]) -> bool {
+    let has = |name| objects.iter().any(|object| object.name == name);
+    let is_segment = |object: &Object| segment::Name::parse(&object.name).is_some();
+    !has(MANIFEST) && (!has(STARTED) || !objects.iter().any(is_segment))
 }
 
 /// Other folders are neither read nor deleted.

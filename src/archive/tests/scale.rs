@@ -105,3 +105,35 @@ async fn new_history_repeats_no_test_of_a_continued_one() {
     }
     assert_eq!(verify::expired(&fixture.catalog().await, DAY).len(), 3);
 }
+
+#[tokio::test]
+async fn tests_are_read_only_back_to_the_last_one_that_has_passed() {
+    let fixture = Fixture::new(None);
+    let id = fixture.chain(1, 12).await;
+    fixture.test_chains().await;
+    let older = format!("{id}/{}{:013}.json", catalog::TEST_PREFIX, 0);
+    fixture
+        .archive
+        .bucket
+        .put(&older, "unread".into())
+        .await
+        .unwrap();
+    assert!(fixture.catalog().await.chains[0].has_passed());
+
+    // The failed test counts fewer segments, so only the one before it shows the loss.
+    fs::remove_file(&fixture.files(&id)[2]).unwrap();
+    let mut failed = fixture.catalog().await.chains.remove(0).test.unwrap();
+    failed.segments -= 1;
+    failed.error = Some("missing".into());
+    let newer = format!(
+        "{id}/{}{:013}.json",
+        catalog::TEST_PREFIX,
+        failed.time_ms + 1
+    );
+    let bucket = &fixture.archive.bucket;
+    bucket
+        .put(&newer, catalog::to_json(&newer, &failed))
+        .await
+        .unwrap();
+    assert!(fixture.catalog().await.chains[0].damage.is_some());
+}
