@@ -254,26 +254,30 @@ impl Timeline {
         Timeline(moments)
     }
 
-    /// Returns the last moment before the base of `first`.
-    fn before(&self, first: &Manifest) -> Option<&Moment> {
+    /// Returns the last moment before the base of `first`, and the next one.
+    fn around(&self, first: &Manifest) -> (Option<&Moment>, Option<&Moment>) {
         let is_earlier = |moment: &Moment| moment.time_ms < first.base.time_ms;
-        self.0[..self.0.partition_point(is_earlier)].last()
+        let (earlier, later) = self.0.split_at(self.0.partition_point(is_earlier));
+        (earlier.last(), later.first())
     }
 
     /// Returns true if the base of `first` has no change from the earlier part of this timeline. It need not be empty:
     /// clients may be faster than the archiver. etcd records no times, so there it must have no change at all.
     pub(super) fn is_missing_from(&self, first: &Manifest) -> bool {
-        let last_seen = self.before(first).map(|moment| moment.time_ms);
+        let last_seen = self.around(first).0.map(|moment| moment.time_ms);
         // A recovery raises the revision. That shows even after clients have changed each key.
         let has_only_new_changes =
             first.oldest_change_ms > last_seen && first.base.revision < REVISION_MARGIN;
         last_seen.is_some() && (first.base.revision == 1 || has_only_new_changes)
     }
 
-    /// Returns true if the base of `first` has the revision that this timeline had then.
+    /// Returns true if this timeline may have had the revision of the base of `first` at that time. An archiver stores
+    /// a revision up to an interval after it has read it.
     fn may_include(&self, first: &Manifest) -> bool {
-        self.before(first)
-            .is_some_and(|moment| moment.revision == first.base.revision)
+        let (Some(before), next) = self.around(first) else {
+            return false;
+        };
+        (before.revision..=next.unwrap_or(before).revision).contains(&first.base.revision)
     }
 }
 

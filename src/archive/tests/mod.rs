@@ -496,6 +496,39 @@ async fn choice_offers_the_data_before_an_empty_start() {
 }
 
 #[tokio::test]
+async fn history_of_a_second_archiver_is_no_recovery() {
+    // The segments of the first history end at the revisions 6 and 11. The second history begins between them.
+    for (revision, is_replaced) in [(5, true), (6, false), (8, false), (11, false), (12, true)] {
+        let mut fixture = Fixture {
+            is_etcd: true,
+            ..Fixture::new(None)
+        };
+        let oldest = fixture.chain(1, 22).await;
+        fixture.chain(20, 30).await;
+        fixture.forks = 1;
+        let snapshot = fixture.dir.join("snapshot");
+        save(
+            fixture.model.between(1, revision),
+            revision,
+            true,
+            &snapshot,
+        );
+        fixture.base(&snapshot, time_ms(8)).await;
+        fixture.test_chains().await;
+
+        let catalog = fixture.catalog().await;
+        let problems = status::problems(&catalog, Duration::MAX);
+        assert_eq!(
+            problems.len(),
+            usize::from(is_replaced),
+            "{revision}: {problems:?}"
+        );
+        let expires = verify::expired(&catalog, DAY).contains(&&oldest[..]);
+        assert_eq!(expires, !is_replaced, "{revision}");
+    }
+}
+
+#[tokio::test]
 async fn start_time_includes_the_writes_during_the_download() {
     let fixture = Fixture {
         download_ms: 3000,
