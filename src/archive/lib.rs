@@ -29,6 +29,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod verify;
+mod watchdog;
 mod writer;
 
 use std::ffi::OsString;

@@ -28,6 +28,7 @@ use super::catalog::{self, Catalog, Chain, History, STARTED};
 use super::feed::{self, Draft, Feed, Resumed};
 use super::metrics::Metrics;
 use super::segment::Mark;
+use super::watchdog::Watchdog;
 use super::writer::{Base, Plan, Writer};
 use super::{Archive, Error, Location, Result, age, now_ms, parse_duration, verify};
 
@@ -95,6 +96,7 @@ impl Run {
         let _listeners = urls.map(|urls| metrics.serve(urls)).transpose()?;
         let archiver = Archiver {
             archive: self.location.create()?,
+            watchdog: Watchdog::start(2 * self.interval + self.check_interval())?,
             options: self,
             config,
             metrics,
@@ -132,6 +134,10 @@ impl Run {
         let late = |_| Failure::error("stopped before the last changes were stored");
         timeout(STOP_TIMEOUT, chains).await.map_err(late)?
     }
+
+    fn check_interval(&self) -> Duration {
+        self.base_pause.clamp(RETRY_PAUSE, CHECK_INTERVAL)
+    }
 }
 
 struct Archiver {
@@ -139,6 +145,7 @@ struct Archiver {
     config: Config,
     archive: Archive,
     metrics: Arc<Metrics>,
+    watchdog: Watchdog,
     /// A chain holds this permit until it ends, or needs a successor.
     right_to_begin: Semaphore,
     /// The ID of the newest chain that has a base, and the token that ends it.
@@ -551,7 +558,7 @@ impl Archiver {
         let base = writer.end;
         let mut chain_permit = Some(chain_permit);
         let mut segment_bytes = 0;
-        let mut check_at = start + self.check_interval();
+        let mut check_at = start + self.options.check_interval();
 
         while let Some(Queued {
             draft,
@@ -579,6 +586,7 @@ impl Archiver {
                 self.reported.take();
             }
             self.metrics.complete_ms.fetch_max(time_ms, Relaxed);
+            self.watchdog.reset();
 
             // Releasing the permit lets the next chain begin. Users are stored only in a base, so new ones need that too.
             let age = start.elapsed();
@@ -615,12 +623,8 @@ impl Archiver {
                 }
                 checked => checked.unwrap_or_else(|error| self.report(error)),
             }
-            *check_at = Instant::now() + self.check_interval();
+            *check_at = Instant::now() + self.options.check_interval();
         }
-    }
-
-    fn check_interval(&self) -> Duration {
-        self.options.base_pause.clamp(RETRY_PAUSE, CHECK_INTERVAL)
     }
 
     /// Tests chains and deletes old ones, each time a chain has begun. Never returns.

@@ -40,6 +40,19 @@ fn lost_member_is_restored_to_an_archived_revision() {
 }
 
 #[test]
+fn archiver_warns_while_its_store_hangs() {
+    let cluster = Fixture::new(1);
+    let archiver = cluster.spawn("archive run store --interval=100ms --base-pause=1s");
+    ask_until(|| archiver.log(), |log| log.contains("has passed"));
+
+    // The archiver checks its manifest regularly. Opening a named pipe never returns.
+    let warnings = || archiver.log().matches("nothing was stored for").count();
+    let before = warnings();
+    cluster.check(&[("mkfifo pipe && mv pipe store/*/chain.json", 0, "")]);
+    ask_until(warnings, |count| *count > before);
+}
+
+#[test]
 fn restored_archive_accepts_writes_although_its_base_had_an_alarm() {
     let mut cluster = Fixture::new(1);
     let alarm = AlarmRequest {
