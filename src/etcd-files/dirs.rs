@@ -102,6 +102,7 @@ impl Dirs {
             let _lock = disk::lock_dir(&self.data)?;
             let _etcds_lock = database::lock(&self.data.join(DATABASE));
             self.check_one_history()?;
+            check_mounts(&member)?;
             self.retire_outdated_dirs()?;
 
             disk::replace_text(&RealDisk, &self.data, OUTDATED_DIR, NOTICE)?;
@@ -439,7 +440,7 @@ fn head(path: &Path) -> Vec<u8> {
     read.map(|_| head).unwrap_or_default()
 }
 
-/// Fails unless the directories for kv's files are unused, and on the same disk as etcd's.
+/// Fails unless the directories for kv's files are unused, and those files can safely take the place of etcd's.
 pub fn check_target(dirs: &Dirs) -> Result<()> {
     if let Some(log) = dirs.own().wal.filter(|log| log.exists()) {
         return Err(dirs.log_without_data(&log));
@@ -461,6 +462,27 @@ pub fn check_target(dirs: &Dirs) -> Result<()> {
              directory, with etcd's files in its subdirectory member",
             own.display()
         ))),
-        _ => Ok(()),
+        _ => check_mounts(&dirs.data.join(MEMBER)),
     }
+}
+
+/// Fails if anything is mounted below `dir`. The mount would move with etcd's files, and hide kv's after the next boot.
+fn check_mounts(dir: &Path) -> Result<()> {
+    let disk = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
+    for path in RealDisk.list(dir).unwrap_or_default() {
+        let is_dir = path.is_dir() && !path.is_symlink();
+        // Before Linux 5.8, only the device number shows a mount.
+        if os::is_mount_point(&path) || is_dir && disk(&path) != disk(dir) {
+            return Err(Fault::WrongFiles(format!(
+                "{} is on another disk or mount, which would hide kv's files after the next boot. If it has etcd's log, \
+                 mount it outside the data directory, and pass that place as --wal-dir. Otherwise copy its files to the \
+                 disk of the data directory, and remove the mount",
+                path.display()
+            )));
+        }
+        if is_dir {
+            check_mounts(&path)?;
+        }
+    }
+    Ok(())
 }

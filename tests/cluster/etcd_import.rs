@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use kv_api::etcdserverpb::{
@@ -20,7 +21,7 @@ use kv_state::machine::{Context, Machine};
 
 use crate::harness::etcd_files::{Fixture, ROOT, WAL, assert_refused, ctl};
 use crate::harness::files::{contents, edit};
-use crate::harness::{Server, ask_until, scaled, test_seed, wait_for_moment};
+use crate::harness::{Server, ask_until, binary, scaled, test_seed, wait_for_moment};
 
 const VERSIONS: [&str; 4] = ["3.4", "3.5", "3.6", "3.7"];
 const DB: &str = "member/snap/db";
@@ -594,6 +595,39 @@ fn database_on_another_disk_is_refused() {
         );
         let wrapper = ["unshare", "-rm", "sh", "-c", &mount].map(String::from);
         assert_refused(&mut server.behind(wrapper.into()), "is on another disk");
+    }
+}
+
+/// Asserts that `kv adopt check` and the start both refuse behind `wrapper`, and change nothing.
+fn assert_both_refuse(server: Server, wrapper: &[&str], reason: &str) {
+    let before = contents(&server.data_dir());
+    let mut check = Command::new(wrapper[0]);
+    check
+        .args(&wrapper[1..])
+        .arg(binary())
+        .args(["adopt", "check"]);
+    let check = check.arg(server.data_dir()).output().expect("kv runs");
+    assert_eq!(check.status.code(), Some(1), "{check:?}");
+    assert!(
+        String::from_utf8_lossy(&check.stderr).contains(reason),
+        "{check:?}"
+    );
+    assert!(contents(&server.data_dir()) == before);
+
+    let wrapper = wrapper.iter().map(ToString::to_string).collect();
+    assert_refused(&mut server.behind(wrapper), reason);
+}
+
+#[test]
+#[ignore = "full set: needs user namespaces"]
+fn mount_inside_etcds_directory_is_refused() {
+    let fixture = Fixture::new("3.7");
+    for path in ["member/wal", "member/snap", DB] {
+        let server = fixture.server("late");
+        let path = server.data_dir().join(path).display().to_string();
+        let mount = format!("mount --bind {path} {path} && exec \"$0\" \"$@\"");
+        let wrapper = ["unshare", "-rm", "sh", "-c", &mount];
+        assert_both_refuse(server, &wrapper, "would hide kv's files");
     }
 }
 
