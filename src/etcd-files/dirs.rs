@@ -7,16 +7,17 @@
 //! moved         kv's files                        etcd's files       the member starts
 //! ```
 //!
-//! Each step is one rename, and the next start continues after a crash. The import writes `DATA/kv.tmp`, and renames it
-//! to `DATA/kv`. The file `DATA/kv/imported` has the end of etcd's log, to notice if etcd runs again.
+//! Each step is one rename, and the next start continues after a crash. The last two steps swap two names, so `member`
+//! always exists. The import writes `DATA/kv.tmp`, and renames it to `DATA/kv`.
+//! The file `DATA/kv/imported` has the end of etcd's log, to notice if etcd runs again.
 //!
 //! With `--wal-dir`, kv's log waits in `WAL/kv.wal`, and etcd's ends up in `WAL/wal.etcd`.
 
-use std::fs;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf, absolute};
+use std::{fs, io};
 
 use kv_base::Fault;
 use kv_base::tables::Result;
@@ -33,6 +34,8 @@ const MEMBER: &str = "member";
 const OUTDATED_DIR: &str = "member.etcd";
 const OWN_DIR: &str = "kv";
 const UNFINISHED_DIR: &str = "kv.tmp";
+/// Followed by a process ID: the temporary directory in which [`check_swap`] tries a rename.
+const PROBE_PREFIX: &str = "kv.probe.";
 pub(super) const MARKER: &str = "imported";
 /// A copy of the marker, which builds before 0.1.0 wrote. They also ran the member in `DATA/kv`.
 const OUTER_MARKER: &str = "kv.imported";
@@ -377,15 +380,20 @@ fn retire(dirs: impl IntoIterator<Item = PathBuf>) -> Result<()> {
     dirs.try_for_each(|dir| RealDisk.rename(&dir, &unused_name(&dir)))
 }
 
-/// Moves the directory `dir` to the place of the plain `file`, which may be missing. If the file system can, it swaps the
-/// two in one step, because etcd starts empty while there is no `member`.
+/// Moves the directory `dir` to the place of the plain `file`, which may be missing. It swaps the two in one step,
+/// because etcd starts empty while there is no `member`.
 fn replace_file(file: &Path, dir: &Path) -> Result<()> {
-    if renameat_with(CWD, dir, CWD, file, RenameFlags::EXCHANGE).is_err() {
-        disk::remove_if_there(&RealDisk, file)?;
+    if file.exists() {
+        swap(dir, file).map_err(|error| Fault::io("swap", dir, error))?;
+    } else {
         RealDisk.rename(dir, file)?;
     }
     let mut parents = [file, dir].into_iter().filter_map(Path::parent);
     parents.try_for_each(|parent| RealDisk.sync_dir(parent))
+}
+
+fn swap(one: &Path, other: &Path) -> io::Result<()> {
+    Ok(renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?)
 }
 
 /// Moves the files of a log to another directory.
@@ -462,8 +470,27 @@ pub fn check_target(dirs: &Dirs) -> Result<()> {
              directory, with etcd's files in its subdirectory member",
             own.display()
         ))),
-        _ => check_mounts(&dirs.data.join(MEMBER)),
+        _ => check_mounts(&dirs.data.join(MEMBER)).and_then(|()| check_swap(&dirs.data)),
     }
+}
+
+/// Fails if the file system of `data` cannot swap two names in one step. Only an attempt shows that, so this needs write
+/// access. Without it, the check passes, and the import fails.
+fn check_swap(data: &Path) -> Result<()> {
+    let probe = data.join(format!("{PROBE_PREFIX}{}", std::process::id()));
+    let [dir, file] = ["dir", "file"].map(|name| probe.join(name));
+    let created = fs::create_dir_all(&dir).and_then(|()| fs::write(&file, ""));
+    let swapped = created.map_or(Ok(()), |()| swap(&dir, &file));
+    fs::remove_dir_all(probe).ok();
+
+    swapped.map_err(|error| {
+        Fault::WrongFiles(format!(
+            "the file system of {} cannot swap two names in one step ({error}), so etcd could start without its data after \
+             an interrupted import. Stop etcd, copy the data directory to a file system such as ext4 or XFS, and start kv \
+             there. Once that member serves clients, stop it, and you can move its directory back",
+            data.display()
+        ))
+    })
 }
 
 /// Fails if anything is mounted below `dir`. The mount would move with etcd's files, and hide kv's after the next boot.

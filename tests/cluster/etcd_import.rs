@@ -632,6 +632,15 @@ fn mount_inside_etcds_directory_is_refused() {
 }
 
 #[test]
+#[ignore = "full set: needs strace"]
+fn file_system_that_cannot_swap_names_is_refused() {
+    let fixture = Fixture::new("3.7");
+    let wrapper = "strace -Df -o /dev/null -e trace=renameat2 -e inject=renameat2:error=EINVAL";
+    let wrapper = Vec::from_iter(wrapper.split(' '));
+    assert_both_refuse(fixture.server("late"), &wrapper, "cannot swap two names");
+}
+
+#[test]
 fn incomplete_last_write_is_ignored() {
     let fixture = Fixture::new("3.7").with_old_database();
     for is_cut in [false, true] {
