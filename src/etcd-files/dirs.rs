@@ -187,7 +187,12 @@ impl Dirs {
         let wal = self.etcd_wal();
         let [log, moving, outdated] =
             [OWN_WAL_DIR, MOVING_WAL_DIR, OUTDATED_WAL_DIR].map(|name| wal.join(name));
+        if !log.exists() && !moving.exists() {
+            return Ok(());
+        }
 
+        // Otherwise a second start could finish the move meanwhile, and this one would take kv's files for etcd's.
+        let _lock = disk::lock_dir(&wal)?;
         if log.exists() {
             if !kv_storage::tables::exists(&RealDisk, &self.data.join(SNAP_DIR)) {
                 return Err(self.log_without_data(&log));

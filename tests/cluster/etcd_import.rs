@@ -358,6 +358,29 @@ fn former_layout_is_moved_into_place() {
 }
 
 #[test]
+fn log_is_not_moved_while_another_start_moves_it() {
+    let fixture = Fixture::new("3.6");
+    let mut server = fixture.server("early");
+    let (data, log) = (server.data_dir(), server.data_dir().with_file_name("log"));
+    fs::rename(data.join("member/wal"), &log).expect("moved");
+    server.add_flag(format!("--wal-dir={}", log.display()));
+    server.restart();
+    ctl(&server, &["put", "new", "x"]);
+    server.kill();
+
+    let unmoved = "mkdir kv.wal; mv 0*.wal pair kv.wal; mv wal.etcd/* .";
+    fixture.sh(&format!("cd {}; {unmoved}", log.display()));
+    let before = contents(&log);
+    let other_start = kv_storage::disk::lock_dir(&log).expect("locked");
+    assert_refused(&mut server, "another process");
+    assert!(contents(&log) == before);
+
+    drop(other_start);
+    server.restart();
+    assert_eq!(ctl(&server, &["get", "new"]), "new\nx\n");
+}
+
+#[test]
 fn missing_data_of_an_unfinished_move_is_no_empty_member() {
     let fixture = Fixture::new("3.6");
     let mut server = fixture.server("early");
