@@ -301,6 +301,44 @@ fn etcd_is_locked_out_once_kv_has_a_majority() {
 }
 
 #[test]
+fn call_of_another_cluster_leaves_etcds_files_in_place() {
+    let fixture = Fixture::new("three");
+    let tried = spawn_member(&fixture, "ahead", "ahead");
+    ask_until(|| tried.log(), |log| log.contains(WAITS));
+
+    fixture.sh("mkdir empty");
+    let mut other = fixture.server("empty");
+    other.restart();
+    let (name, _) = &fixture.json::<BTreeMap<String, (String, u64)>>("members")["ahead"];
+    let url = format!("--peer-urls=unix://{name}:2380");
+    ctl(&other, &["member", "add", "new", "--learner", &url]);
+
+    let is_final = || tried.data_dir().join(DB).is_dir();
+    ask_until(
+        || tried.log(),
+        |log| log.contains("another cluster dials") || is_final(),
+    );
+    assert!(!is_final());
+}
+
+#[test]
+fn call_of_the_own_cluster_from_a_new_address_makes_an_import_final() {
+    let fixture = Fixture::new("three");
+    let running = start_members(&fixture, &["ahead", "behind"]);
+    let members = fixture.json::<BTreeMap<String, (String, u64)>>("members");
+    for role in ["ahead", "behind"] {
+        let (name, id) = &members[role];
+        fixture.sh(&format!("ln {name}:2380 new-{name}:2380"));
+        let url = format!("--peer-urls=unix://new-{name}:2380");
+        ctl(&running[0], &["member", "update", &format!("{id:x}"), &url]);
+        fixture.sh(&format!("rm {name}:2380"));
+    }
+
+    let late = spawn_member(&fixture, "stale", "stale");
+    ask_until(|| late.data_dir().join(DB).is_dir(), |is_kvs| *is_kvs);
+}
+
+#[test]
 fn writes_of_etcd_while_kv_waits_for_a_majority_are_noticed() {
     let fixture = Fixture::new("three");
     let mut first = spawn_member(&fixture, "ahead", "ahead");

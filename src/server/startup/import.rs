@@ -4,9 +4,11 @@
 //! until a majority runs kv. The member neither votes nor appends before that. When a write commits, etcd can therefore
 //! no longer start on a majority.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use http::StatusCode;
 use kv_base::Fault;
@@ -103,10 +105,15 @@ async fn wait_for_majority(config: &Config, tls: &Tls, peers: &Peers, callers: &
         let urls = urls.filter(|url| !config.advertise_peer.contains(url));
         until_kv_answers(tls, urls.collect(), peers.own_id)
     }));
+    let mut called = pin!(until_own_cluster_calls(tls, callers, peers.own_id));
     let mut log_at = Instant::now();
 
-    while missing > 0 && callers.urls().is_empty() {
-        match timeout(PAUSE, answers.next()).await {
+    while missing > 0 {
+        let answer = tokio::select! {
+            () = &mut called => return,
+            answer = timeout(PAUSE, answers.next()) => answer,
+        };
+        match answer {
             Ok(Some(Answer::Runs)) => return,
             Ok(_) => missing -= 1,
             Err(_) if Instant::now() < log_at => {}
@@ -126,6 +133,31 @@ async fn wait_for_majority(config: &Config, tls: &Tls, peers: &Peers, callers: &
         if !dirs(config).is_imported() {
             return;
         }
+    }
+}
+
+/// Returns once one of the `callers` lists this member. An unrelated cluster can also have a member at this address.
+async fn until_own_cluster_calls(tls: &Tls, callers: &Callers, own_id: u64) {
+    let dialer = tls.dialer.clone().connecting_within(Timing::TCP_CONNECT);
+    let mut has_warned = false;
+    loop {
+        let targets = Vec::from_iter(callers.urls().iter().map(Url::target));
+        let asks = targets
+            .iter()
+            .map(|target| dialer.get(target, "/members", REQUEST_TIMEOUT));
+        for page in join_all(asks).await.iter().flatten() {
+            if page.headers.contains_key(peer_dialer::INCARNATION)
+                && member_list::knows(page, own_id)
+            {
+                return;
+            }
+            if page.status.is_success() && !std::mem::replace(&mut has_warned, true) {
+                warn!(
+                    "a member of another cluster dials this address; that does not make the import final"
+                );
+            }
+        }
+        sleep(PAUSE).await;
     }
 }
 
