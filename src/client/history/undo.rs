@@ -24,7 +24,7 @@ const BATCH_STEPS: usize = 127;
 const BATCH_BYTES: usize = 1_500_000;
 
 /// A transaction checks that a key range is unchanged only if the range has at most this many keys. For such a
-/// comparison, etcd loads all values while it blocks other writes, and kv rejects a range of 100,000 keys.
+/// comparison, etcd loads all values while it blocks other writes, and kv rejects more than 4 million keys.
 const MAX_GUARDED_KEYS: usize = 10_000;
 
 /// To undo a revision that changed at most this many keys, each key is read separately. One range read could return

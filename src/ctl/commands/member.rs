@@ -32,8 +32,8 @@ pub(crate) struct Member {
 enum Command {
     /// Announce a new member, and print the settings to start it with
     ///
-    /// A voting member counts for the quorum at once, before it runs. So a cluster of one stops until the second member
-    /// starts. --learner avoids that.
+    /// In kv, the new member counts for the quorum once it runs and has caught up. In etcd, it counts at once, so a
+    /// cluster of one stops until the second member starts. --learner avoids that.
     #[command(override_usage = "add <memberName> [options]")]
     Add(Add),
     /// Take a member out of the cluster for good

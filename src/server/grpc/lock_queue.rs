@@ -7,7 +7,7 @@
 //! first call may still be running. These rules keep a clean-up from deleting the key of a granted lock:
 //!
 //! - A clean-up deletes a key only if the key is unchanged. etcd does not check this (etcd#22613).
-//! - A retry rewrites the key before relying on it.
+//! - A retry rewrites the key before relying on it. If it is cancelled, it leaves a key that was already first.
 //! - The first call also rewrites a changed key before it reports success, because the retry may be cancelled.
 //! - A lock is granted again without a write only by the member that has granted it before.
 
