@@ -51,7 +51,7 @@ archive:
 
 # Requests for a recovery, by the output of `date +%s`. The newest one runs once, if it is less than 10 minutes old.
 # See docs/guides/helm.md. A request is one of these:
-#   {member: POD}               continue with the data of this pod
-#   {archive: MOMENT}           restore `latest`, a time or a revision
+#   {member: POD}               continue with the data of this pod; loses the writes that only the other pods have
+#   {archive: MOMENT}           restore `latest`, a time or a revision; loses all later writes
 #   {archive: MOMENT, chain: ID}
 recover: {}

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use kv_base::RESTORE_LOSS;
 use kv_client::history::{self, Point};
 use kv_cmdline::Failure;
 use kv_offline::scratch::Scratch;
@@ -20,8 +21,8 @@ const MAX_COUNTED: usize = 3;
 
 /// Write a snapshot of the latest or of an earlier moment
 ///
-/// Restore the cluster from this file with `kv server --recover-from=FILE`. The file's directory needs space for three
-/// times the database.
+/// Restore the cluster from this file with `kv server --recover-from=FILE`. A restore loses all writes after the snapshot.
+/// The file's directory needs space for three times the database.
 #[derive(Debug, Args)]
 #[command(override_usage = "restore <url> <filename> [options]")]
 pub(super) struct Restore {
@@ -96,7 +97,8 @@ impl Restore {
             )
         } else {
             format!(
-                "Next, stop all members, and move their data aside. Then, on one member, add its usual flags to this:\n  \
+                "{RESTORE_LOSS}. Continue only if no member has the data that you want.\n\
+                 Next, stop all members, and move their data aside. Then, on one member, add its usual flags to this:\n  \
                  kv server --recover-from={file}"
             )
         };

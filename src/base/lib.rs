@@ -4,10 +4,12 @@
 
 pub mod disk_space;
 mod fault;
+mod loss;
 mod reason;
 pub mod tables;
 mod uptime;
 
 pub use fault::{Fault, os_text};
+pub use loss::{RECOVER_LOSS, RESTORE_LOSS};
 pub use reason::{LocalCause, Reason};
 pub use uptime::Uptime;

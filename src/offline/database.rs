@@ -9,7 +9,7 @@ use bytes::{Buf, Bytes};
 use indicatif::ProgressBar;
 use kv_api::error::{Error, without_prefix};
 use kv_base::tables::{Batch, View};
-use kv_base::{Fault, Reason};
+use kv_base::{Fault, RECOVER_LOSS, Reason};
 use kv_cmdline::{Exit, Failure};
 use kv_etcd_files::DATABASE;
 use kv_raft::StoppedMember;
@@ -314,7 +314,8 @@ impl MemberState {
         {
             kv_cmdline::remark(format_args!(
                 "Warning: the write-ahead log in {} may have changes that are not in this database yet. To include them, \
-                 start and stop the member once. If the other members are lost, add --recover to its command instead.",
+                 start and stop the member once. Only if the other members are lost for good, add --recover to its \
+                 command instead. {RECOVER_LOSS}.",
                 log.display()
             ));
         }

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use kv_base::Reason;
+use kv_base::{RESTORE_LOSS, Reason};
 use kv_cmdline::{Failure, Format, Grid, Voice, parse, progress};
 use kv_net::Url;
 use kv_offline::database;
@@ -256,7 +256,8 @@ impl Restore {
             "start this one, and add the others:  docs/guides/members.md".into()
         } else {
             format!(
-                "on one member without data, add its usual flags to this:  kv server --recover-from={file}"
+                "on one member without data, add its usual flags to this:  kv server --recover-from={file}\n\
+                 {RESTORE_LOSS}."
             )
         };
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use kv_api::etcdserverpb::Member;
+use kv_base::RECOVER_LOSS;
 use kv_client::Cause;
 use kv_cmdline::advice;
 use kv_net::Url;
@@ -151,10 +152,10 @@ fn fix_of_silence(node: &MemberProbe) -> String {
 
 fn guess_about_silence(cluster: &Cluster, node: &MemberProbe) -> Option<String> {
     match node.silence {
-        Some(Silence::NotServing) if cluster.leader().is_none() => Some(
+        Some(Silence::NotServing) if cluster.leader().is_none() => Some(format!(
             "The other members must be able to dial its peer URL. If its log has \"no quorum\", and the others are lost \
-             for good, that line has its revision and the command that recovers the cluster.".into(),
-        ),
+             for good, that line has its revision and the command that recovers the cluster. {RECOVER_LOSS}."
+        )),
         None if !node.is_unseen() => Some(format!(
             "Check the network:  nc -vz {}",
             without_scheme(&node.endpoint).replacen(':', " ", 1)

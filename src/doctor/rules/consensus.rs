@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use kv_base::RECOVER_LOSS;
 use kv_text::{format_duration, quote_for_shell};
 
 use super::finding::{Finding, Level, each, each_status, finding};
@@ -148,10 +149,15 @@ pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
     if let Some((revision, node)) = revisions.max_by_key(|(revision, _)| *revision) {
         let name = cluster.name_of(node);
         let steps = if cluster.runs_kv() {
-            "Disable the services of the lost members. Then, as the user of this member, run its usual command once with \
-             one more flag, for example:  kv server --config-file=FILE --recover"
+            format!(
+                "{RECOVER_LOSS}. Disable the services of the lost members. Then, as the user of this member, run its usual \
+                 command once with one more flag, for example:  kv server --config-file=FILE --recover"
+            )
         } else {
-            "Stop it, and copy its data directory. Disable all other members. Then start it once with --force-new-cluster."
+            format!(
+                "{RECOVER_LOSS}. Stop this member, and copy its data directory. Disable all others. Then start it once with \
+                 --force-new-cluster."
+            )
         };
 
         let choice = match &waiting[..] {
@@ -163,8 +169,7 @@ pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
             ),
         };
         guess += &format!(
-            "\nOnly if they are lost for good, continue with {choice}. The writes that it \
-             has not received are lost. {steps}\n\
+            "\nOnly if they are lost for good, continue with {choice}. {steps}\n\
              Restore a backup only if no member is left: that loses all writes since the backup."
         );
     }

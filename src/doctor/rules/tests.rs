@@ -777,7 +777,7 @@ fn fixes_that_delete_data_say_what_is_lost() {
     let cases: &[Case] = &[
         (
             "no-quorum",
-            "m1, which is at revision 500000. The writes that it has not received are lost",
+            "m1, which is at revision 500000. A recovery loses the writes that only the other members have",
             |c| {
                 silence(c, 1);
                 silence(c, 2);

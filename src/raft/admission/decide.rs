@@ -6,7 +6,7 @@
 //!
 //! Nothing here reads a file, a socket or a clock. `decide.txt` has the same rules as a table.
 
-use kv_base::{LocalCause, Reason, reason};
+use kv_base::{LocalCause, RECOVER_LOSS, Reason, reason};
 
 use super::{KnownMember, REMOVED, Roster};
 use crate::identity::Identity;
@@ -19,12 +19,22 @@ pub(super) const OTHER_TOKEN: &str = "cluster ID mismatch: a running cluster was
 pub(super) const HAS_DATA: &str = "--init: the data directory already has a member; start it without --init. If its \
     cluster is no longer needed, move the directory away first";
 
-const NO_OTHERS: &str = "no other member is known. To get the data of other members, start this member with --join, or with an \
-    --initial-cluster that lists them. To keep its own data instead, stop them, and add --recover once to its command";
+fn no_others() -> Reason {
+    reason!(
+        "no other member is known. To get the data of other members, start this member with --join, or with an \
+         --initial-cluster that lists them. To keep its own data instead, stop them, and add --recover once to its command. \
+         {RECOVER_LOSS}"
+    )
+}
 
-pub(super) const CHOOSE_HISTORY: &str = "To join the others, move the data directory away, and start this member with \
-    --join, or with an --initial-cluster that lists them. To keep its own data instead, stop them, and add --recover once \
-    to its command";
+/// Returns the advice for a member whose data has diverged from that of the others.
+pub(crate) fn choose_history() -> String {
+    format!(
+        "Each side may have writes that the other lacks, so choose one, and delete no files. To continue without the writes \
+         of this member, move its data directory aside, and start it with --join, or with an --initial-cluster that lists \
+         the others. To keep its own data instead, stop them, and add --recover once to its command. {RECOVER_LOSS}"
+    )
+}
 
 /// What the member's directories contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,7 +150,7 @@ pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
         (_, Init, _) => Stop(HAS_DATA.into()),
 
         (Data, _, _) => Resume,
-        (Diverged, _, _) => Stop(CHOOSE_HISTORY.into()),
+        (Diverged, _, _) => Stop(choose_history().into()),
         (FailingDisk, _, _) => {
             Stop("it was repaired less than an hour ago, so its disk may be failing".into())
         }
@@ -178,10 +188,10 @@ pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
         ))),
 
         // This data may be a cluster of its own with acknowledged writes, so the operator decides.
-        (Outdated, _, NotAsked) if flags.is_alone => Stop(NO_OTHERS.into()),
+        (Outdated, _, NotAsked) if flags.is_alone => Stop(no_others()),
         // The flags list no other members, so wait for them to connect.
         (_, _, NotAsked) if flags.is_alone => Ask(Question::Founders),
-        (_, _, NotFounded) => Stop(NO_OTHERS.into()),
+        (_, _, NotFounded) => Stop(no_others()),
         (_, _, NotAsked | Founded) => Ask(Question::Address { retries: true }),
         (Damaged | Outdated, _, OtherCluster(_)) => Stop("they belong to another cluster, and do not have its data".into()),
         (_, _, OtherCluster(known)) => decide(files, flags, Listed(known)),

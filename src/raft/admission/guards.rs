@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kv_api::kvpb::{Introduction, PeerRequest, Ping, ReadIndex};
-use kv_base::{Fault, reason};
+use kv_base::{Fault, RECOVER_LOSS, reason};
 
 use super::Roster;
 use super::decide::describe;
@@ -66,10 +66,10 @@ impl Standing {
 
         Fault::CannotJoin(reason!(
             "this member is a cluster of its own, but {flag} leads to another one ({other}). \
-             Its files are kept, and have the only copy of its writes. If that cluster has the right data, move this \
-             member's data directory aside, and start it again: that needs --join, or this member's address in that \
-             cluster. In any other case, stop all members, add --recover once to the command of the one with the right \
-             data, and do what it prints. If the other cluster is unrelated, remove its address from {flag}"
+             Its files are kept, and have the only copy of its writes. If the other cluster is unrelated, remove its \
+             address from {flag}. If it has the right data, move this member's data directory aside, and start it again: \
+             that needs --join, or this member's address in that cluster. In any other case, stop all members, add \
+             --recover once to the command of the one with the right data, and do what it prints. {RECOVER_LOSS}"
         ))
     }
 
@@ -147,6 +147,6 @@ impl Standing {
 fn refuse_force(evidence: &str) -> Fault {
     Fault::Misconfigured(reason!(
         "{evidence}, and this one would become a second cluster with the same clients. Start it without \
-         --force-new-cluster and --recover, or stop the others first"
+         --force-new-cluster and --recover, or stop the others first. {RECOVER_LOSS}"
     ))
 }

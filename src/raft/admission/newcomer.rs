@@ -49,7 +49,7 @@ use kv_api::error::ApiError;
 use kv_api::kvpb::joined::Obstacle;
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{Greeting, Hello, Join, MemberChange, PeerRequest, PeerResponse, Ping, Refusal};
-use kv_base::{Fault, LocalCause, Reason, reason};
+use kv_base::{Fault, LocalCause, RECOVER_LOSS, Reason, reason};
 use kv_net::Url;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -478,8 +478,8 @@ impl Newcomer {
             if Instant::now() >= until {
                 let explain = |why| {
                     format!(
-                        "cannot join the cluster: {why}. A majority of its members must run. If most of them have lost their \
-                     data, add --recover once to the command of one that still has it"
+                        "cannot join the cluster: {why}. A majority of its members must run, so start them. Only if most of \
+                         them have lost their data, add --recover once to the command of one that still has it. {RECOVER_LOSS}"
                     )
                 };
                 return Err(reason.map(explain));

@@ -9,6 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use kv_api::etcdserverpb::AlarmType;
 use kv_api::kvpb::{Ping, Pong, StateMark};
+use kv_base::RECOVER_LOSS;
 use kv_metrics as metrics;
 use kv_runtime::telemetry::raw;
 use kv_text as text;
@@ -194,7 +195,7 @@ impl Node {
         if self.has_leader() {
             return warn!(
                 "foreign-members" = ?raw(members),
-                "refusing members of another cluster: they have another --initial-cluster-token, a backup was restored, \
+                "refusing members of another cluster: an address or --initial-cluster-token is wrong, a backup was restored, \
                  this cluster was recovered, or members were started without their data. The refused members may have \
                  the only copy of some writes. If they have a leader too, there are two clusters: stop the clients, and keep \
                  the one that `kv doctor --endpoints=ALL_MEMBERS` shows to have your data. {JOIN_AGAIN}"
@@ -204,10 +205,11 @@ impl Node {
         error!(
             error = "cluster ID mismatch",
             "foreign-members" = ?raw(members),
-            "other members belong to another cluster: they have another --initial-cluster-token, a backup was restored, \
-             they were recovered without this member, or were started without their data. Find out which side has your \
-             data, with `kv doctor --endpoints=ALL_MEMBERS`. If only this member has it, stop the others, and add --recover \
-             once to this member's command. Otherwise: {JOIN_AGAIN}"
+            "other members belong to another cluster: an address or --initial-cluster-token is wrong, a backup was restored, \
+             they were recovered without this member, or were started without their data. This member may have the only \
+             copy of some writes. Find out which side has your data, with `kv doctor --endpoints=ALL_MEMBERS`. If only this \
+             member has it, stop the others, and add --recover once to this member's command. {RECOVER_LOSS}. Otherwise: \
+             {JOIN_AGAIN}"
         );
     }
 

@@ -138,8 +138,8 @@ flags! {
     advertise_client: Vec<Url> = "advertise-client-urls", Urls, "http://localhost:2379", Full, CLUSTERING, "Client URLs of this member, as clients and other members reach it. Required with --listen-client-urls, unless --host or --port sets it.";
     join: String = "join", Text, "", Full, CLUSTERING, "The members of the cluster, as peer URLs or host[:port],… Use the same list on all machines. A member without data waits for their cluster, and joins it. It replaces a dead member with its --name.";
     init: bool = "init", Bool, "false", Full, CLUSTERING, "Create the cluster of --join, and exit. Run it once, on one machine. It also works beside --config-file.";
-    recover: bool = "recover", Bool, "false", Full, CLUSTERING, "After a lost quorum: continue with this member's data alone, and exit. Add it once to the member's usual command, also beside --config-file, or while the member runs. It refuses if another member with data runs. The revision is raised, as with --raise-revision.";
-    recover_from: String = "recover-from", Text, "", Full, CLUSTERING, "Like --recover, for a member without data: restore this snapshot, and exit. Run it on one member. The others then receive the data from it.";
+    recover: bool = "recover", Bool, "false", Full, CLUSTERING, "After a lost quorum: continue with this member's data alone, and exit. A recovery loses the writes that only the other members have. Add it once to the member's usual command, also beside --config-file, or while the member runs. It refuses if another member with data runs. The revision is raised, as with --raise-revision.";
+    recover_from: String = "recover-from", Text, "", Full, CLUSTERING, "Like --recover, for a member without data: restore this snapshot, and exit. A restore loses all writes after the snapshot. Run it on one member. The others then receive the data from it.";
     recover_strict: bool = "recover-strict", Bool, "false", Full, CLUSTERING, "Refuse --recover and --recover-from unless each other member answers that it has no data. Without this flag, a member that is down counts as lost.";
     discovery_url: String = "discovery", Text, "", Full, CLUSTERING, "Discovery URL: a directory in the v2 API of another cluster, where new members register.";
     discovery_proxy: String = "discovery-proxy", Text, "", Full, CLUSTERING, "HTTP proxy for requests to the discovery URL.";
@@ -242,7 +242,7 @@ flags! {
     cache_bytes: usize = "value-cache-bytes", Uint, "8388608", Full, STORAGE, "Memory for the latest values, in bytes. Older ones are read through the page cache. At most a quarter of --memory-limit is used.";
     checkpoint_records: u64 = "index-checkpoint-records", Uint, "50000", Full, STORAGE, "Minimum number of new records before the key index is saved again, unless a compaction needs that earlier. A restart reads only the records after that.";
 
-    force_new_cluster: bool = "force-new-cluster", Bool, "false", Full, UNSAFE, "Remove all other members and continue as a cluster of one. It acts at each start, so remove it afterwards. Prefer --recover.";
+    force_new_cluster: bool = "force-new-cluster", Bool, "false", Full, UNSAFE, "Remove all other members and continue as a cluster of one. A recovery loses the writes that only the other members have. The flag acts at each start, so remove it afterwards. Prefer --recover.";
     raise_revision: bool = "raise-revision", Bool, "false", Full, UNSAFE, "With --force-new-cluster: continue at a revision that no client has seen, and compact the history. Watchers then notice lost writes.";
     unsafe_no_fsync: bool = "unsafe-no-fsync", Bool, "false", Full, UNSAFE, "Do not sync the log to disk. A power failure then loses data.";
 

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use kv_base::{Fault, Reason};
+use kv_base::{Fault, RECOVER_LOSS, Reason};
 use kv_cmdline::Voice;
 use kv_runtime::telemetry::raw;
 use kv_runtime::{process_memory, telemetry};
@@ -73,7 +73,7 @@ pub(crate) fn configure(
             } else if typed.force_new_cluster && !file.force_new_cluster {
                 warn!(
                     "as in etcd, --force-new-cluster is ignored beside --config-file; to recover from a lost quorum, use \
-                     --recover instead"
+                     --recover instead. {RECOVER_LOSS}"
                 );
             }
             file

@@ -122,8 +122,8 @@ async fn wait_for_majority(config: &Config, tls: &Tls, peers: &Peers, callers: &
                 warn!(
                     missing,
                     "no quorum: waiting until a majority of the members runs kv. Until then, etcd can still start on this \
-                     data directory. If the others are lost for good, run this once:  {}",
-                    recover::command()
+                     data directory. Start kv on the others. Only if they are lost for good, {}",
+                    recover::advice()
                 );
             }
         }

@@ -19,7 +19,7 @@ use http::StatusCode;
 use kv_api::etcdserverpb::{Member, MemberAddRequest, MemberUpdateRequest};
 use kv_api::kvpb::MemberChange;
 use kv_api::kvpb::member_change::Change;
-use kv_base::{Fault, Reason, reason};
+use kv_base::{Fault, RECOVER_LOSS, RESTORE_LOSS, Reason, reason};
 use kv_cmdline::{Failure, Voice, progress};
 use kv_net::Url;
 use kv_offline::database::{self, Database};
@@ -54,11 +54,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two checks of a member or of the lock.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the command that recovers the cluster from this member.
-pub(crate) fn command() -> String {
+/// Returns the end of a message that suggests a recovery from this member: what it loses, and the command.
+pub(crate) fn advice() -> String {
     let own = own_command();
     let words = own.split(' ').filter(|word| *word != "--recover");
-    format!("{} --recover", Vec::from_iter(words).join(" "))
+    format!(
+        "recover from this member. {RECOVER_LOSS}. Run this once, with the user, directory and environment of this \
+         process:  {} --recover",
+        Vec::from_iter(words).join(" ")
+    )
 }
 
 fn refusal(why: &str) -> Fault {
@@ -109,8 +113,8 @@ fn check_own_files(config: &Config) -> Result<(), Fault> {
 
     if config.recover && is_blank {
         return Err(refusal(&format!(
-            "this member has no data in {dir}. Give this command all flags of the member, or choose another member. If no \
-             member has data, restore a backup with --recover-from=FILE"
+            "this member has no data in {dir}. Mount its disk, give this command all flags of the member, or choose another \
+             member. Only if no member has data, restore a backup with --recover-from=FILE. {RESTORE_LOSS}"
         )));
     }
 
@@ -124,9 +128,9 @@ fn check_own_files(config: &Config) -> Result<(), Fault> {
         let old = quote_for_shell(old.to_string_lossy().trim_end_matches('/'));
         let now = RealClock::default().wall_ms() / 1000;
         return Err(refusal(&format!(
-            "this member has data, which may be newer than the backup. To keep it, start it without --recover-from, or \
-             use --recover if the quorum is lost. To restore the backup, stop the member, and first move its data \
-             aside:  mv {old} {old}.old.{now}"
+            "this member has data, which may be newer than the backup. To keep it, start it without --recover-from. If the \
+             quorum is lost for good, use --recover. {RECOVER_LOSS}. {RESTORE_LOSS}. To restore the backup anyway, stop \
+             the member, and first move its data aside:  mv {old} {old}.old.{now}"
         )));
     }
     Ok(())
@@ -411,9 +415,15 @@ fn expected_members(config: &Config, standing: &Standing) -> Vec<Member> {
 
 /// Describes how the recovered cluster gets its other members.
 fn next_steps(config: &Config, added: &[Member]) -> String {
+    let loss = if config.recover {
+        RECOVER_LOSS
+    } else {
+        RESTORE_LOSS
+    };
     let mut text = format!(
         "Recovered. The member {} has its data in {}. If that is not its usual name or directory, repeat this command with \
          all its flags.\n\
+         {loss}. The old data directories may have the only copy of those writes, so delete none.\n\
          Watchers will read their keys again, because the revision is raised and the history is compacted.\n\
          1. Start or restart this member with its usual command, before any other.\n",
         config.name,

@@ -3,10 +3,21 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use kv_base::{RECOVER_LOSS, RESTORE_LOSS};
 use kv_cmdline::{Voice, definition, parse, suggestion};
 
 /// Texts that name a command, but do not ask the reader to run it as it stands.
 const MENTIONS: &[&str] = &["kv local", "kv server [flags]", "kv utl export"];
+
+/// The beginnings of the texts that name a flag for a recovery, but do not suggest it.
+const RECOVERY_MENTIONS: &[&str] = &[
+    "--recover and --recover-from exclude",
+    "--recover-from excludes",
+    "--recover needs the data directory",
+    "restarting this member, because --recover needs",
+    "Refuse --recover and --recover-from unless",
+    "- --recover-strict",
+];
 
 /// The value of each placeholder. It is valid as a text, a number and a duration.
 const VALUE: &str = "0";
@@ -30,6 +41,46 @@ fn each_suggestion_in_the_source_parses_and_gets_the_connection_flags() {
 
     assert!(problems.is_empty(), "{}", problems.join("\n"));
     assert!(count > 100, "only {count} suggestions were found");
+}
+
+#[test]
+fn each_suggestion_of_a_recovery_says_which_writes_it_loses() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let files = source_files(&root.join("src"));
+    let mut all = Vec::from_iter(files.iter().flat_map(|file| texts(file)));
+
+    // Help texts can be doc comments. These pages are generated from them.
+    for (page, separator) in [("commands.md", "\n\n"), ("flags.md", "\n- ")] {
+        let page = std::fs::read_to_string(root.join("docs/reference").join(page)).expect("text");
+        let items = page.split(separator).map(|item| {
+            let words = Vec::from_iter(item.split_whitespace());
+            format!("- {}", words.join(" ").replace('`', ""))
+        });
+        all.extend(items);
+    }
+
+    all.retain(|text| text.contains("--recover") && text != "--recover");
+    all.retain(|text| {
+        !RECOVERY_MENTIONS
+            .iter()
+            .any(|start| text.starts_with(start))
+    });
+    assert!(all.len() > 15, "only {} suggestions were found", all.len());
+
+    all.retain(|text| !names_its_loss(text));
+    assert!(all.is_empty(), "no loss is named in:\n{}", all.join("\n"));
+}
+
+/// Returns true if `text` has the sentence for each kind of recovery that it suggests.
+fn names_its_loss(text: &str) -> bool {
+    let text = text
+        .replace("{RECOVER_LOSS}", RECOVER_LOSS)
+        .replace("{RESTORE_LOSS}", RESTORE_LOSS)
+        .replace("Like --recover", "");
+    let restores = text.matches("--recover-from").count();
+    let recoveries = text.matches("--recover").count() - restores;
+    (recoveries == 0 || text.contains(RECOVER_LOSS))
+        && (restores == 0 || text.contains(RESTORE_LOSS))
 }
 
 #[test]

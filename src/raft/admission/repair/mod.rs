@@ -15,7 +15,7 @@ use kv_storage::tables::{check_format, successor};
 use kv_storage::{disk, wal};
 use tracing::{info, warn};
 
-use crate::admission::decide::CHOOSE_HISTORY;
+use crate::admission::decide::choose_history;
 use crate::admission::{self, FIND_PAUSE, Files, KnownMember, PeerPort, Standing};
 use crate::identity::Identity;
 use crate::initial::{InitialFlags, InitialState};
@@ -225,7 +225,7 @@ impl Repair {
         if let Err(error) = self.write(DIVERGED, now, &fault.to_string()) {
             warn!(error = %error, "cannot save why this member stops; do not start it again with this data");
         }
-        Fault::Diverged(format!("{fault}. {CHOOSE_HISTORY}"))
+        Fault::Diverged(format!("{fault}. {}", choose_history()))
     }
 
     /// Makes the next start move away the files of this removed member.

@@ -131,9 +131,8 @@ impl Reachability {
         } else {
             format!(
                 "no quorum: writes and linearizable reads wait until more members are reachable. Start them: that loses \
-                 no write. Only if they are lost for good, and no other member logs a higher revision, run this once, \
-                 with the user, directory and environment of this process:  {}",
-                recover::command()
+                 no write. Only if they are lost for good, and no other member logs a higher revision, {}",
+                recover::advice()
             )
         };
 
