@@ -122,8 +122,9 @@ pub(super) fn problems(catalog: &Catalog, max_age: Duration) -> Vec<String> {
     });
     let misled = catalog.return_to_a_replaced_cluster().map(|reason| {
         format!(
-            "{reason}; stop the members that have their old data, and move that aside. \
-             If you have returned to the old data on purpose, move the chains of the newer history out of the archive"
+            "{reason}; each may have writes that the other lacks, so delete nothing. If you have returned to the old data on \
+             purpose, move the chains of the newer history out of the archive. Otherwise stop the members that have their \
+             old data, and move that aside"
         )
     });
     stale.into_iter().chain(damaged).chain(misled).collect()

@@ -241,8 +241,9 @@ pub fn for_cause(cause: Cause) -> Option<String> {
             "This data belongs to another member or cluster. Choose another --data-dir, or give the flags it began with."
         }
         Local(Damaged) => {
-            "A broken disk or another program has changed the files. If other members have the data, move \
-             this one's --data-dir away and start it: it receives all data from them. Otherwise restore a snapshot, which loses all later writes:\n\
+            "A broken disk or another program has changed the files. Keep them: they may have the only copy of some writes. \
+             If other members have a leader and the data, move this one's --data-dir away and start it: it receives all data \
+             from them. Otherwise restore a snapshot, which loses all later writes:\n\
              \x20 kv utl snapshot restore BACKUP --data-dir=NEW"
         }
         Local(NameNotListed) => {

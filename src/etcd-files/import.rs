@@ -53,7 +53,8 @@ fn explain(dirs: &Dirs, fault: Fault) -> Fault {
     let reason = match fault {
         Fault::Damaged { place, reason } => reason!(
             "damage in {place}: {reason}. If the other members are healthy, move the directories of this one \
-             away, and start it with --initial-cluster-state=existing once they run kv; otherwise restore a snapshot"
+             away, and start it with --initial-cluster-state=existing once they run kv; otherwise restore a snapshot, \
+             which loses all later writes"
         ),
         _ if fault.is_full() => {
             Reason::from(fault).map(|text| text + ". Free some disk space, and start again")

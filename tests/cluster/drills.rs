@@ -232,6 +232,15 @@ drills! {
         remedy: "crash 2 3; ETCDCTL_ENDPOINTS=10.0.0.1:2379",
         keeps: "before restored",
     },
+    addresses_are_swapped: Drill {
+        fault: "cluster $join; crash 1; write 2 last; crash 2 3
+            swap() { mv 10.0.0.2/data swapped; mv 10.0.0.3/data 10.0.0.2; mv swapped 10.0.0.3/data; }
+            swap; start 1 2 3; for n in 2 3; do logs $n 'has the data of member'; await is_stopped $n; done",
+        health: 1,
+        doctor: "10.0.0.2",
+        remedy: "grep 'at its former address.*only copy.*move it aside' 2.log; swap; start 2 3",
+        keeps: "before last",
+    },
     link_is_broken: Drill {
         fault: "cluster $join; for n in 1 3; do ip -n 10.0.0.$n route add blackhole 10.0.0.2; done; write 3 meanwhile",
         health: 1,

@@ -197,7 +197,7 @@ impl<'a> Network<'a> {
         }
     }
 
-    /// Fails if this is a copy of member `own`'s data at the address of another member. Both would use one vote.
+    /// Fails if member `own`'s data is at the address of another member. If it is a copy, both would use one vote.
     async fn check_copy(&self, standing: &Standing, own: &Member) -> Result<(), Fault> {
         let config = self.config;
         let urls = texts(&config.advertise_peer);
@@ -232,9 +232,10 @@ impl<'a> Network<'a> {
         };
 
         Err(Fault::WrongFiles(format!(
-            "{} is a copy of the data of member {:x} at {}, but {} belongs to member {owner:x}. Move the copy aside, and start \
-             this member without data: it gets all data from the others. If they have no quorum, add --recover once to \
-             the command of one member with data. If the directory is no copy, correct the advertised peer URL",
+            "{} has the data of member {:x} at {}, but {} belongs to member {owner:x}. If addresses or disks were swapped, \
+             start this data at its former address, with --host or the advertised peer URL: that loses no write. The \
+             directory may have the only copy of some writes. Only if it was copied from a member that still has its \
+             data, move it aside, and start this member without data: it gets all data from the others",
             config.data_dir.display(),
             own.id,
             own.peer_urls.join(","),

@@ -24,7 +24,7 @@ DIFFERENCES = {
     "restored-alone": Difference("this member is a cluster of its own", "A member that was restored alone does not start"),
     "force-refused": Difference("would become a second cluster", "A member with `--force-new-cluster` does not start"),
     "recovered": Difference("the cluster was recovered without this member", "A member exits if a cluster that was recovered from its data"),
-    "copy": Difference("is a copy of the data of member", "A copy of a data directory does not start"),
+    "copy": Difference("has the data of member .* belongs to member", "A copy of a data directory does not start"),
     "old-image": Difference("replaced by an older copy.*cannot replace it", "A member with an old disk image stops"),
     "db-is-a-directory": Difference("failed step: has-db", "`member/snap/db` is a directory"),
 }

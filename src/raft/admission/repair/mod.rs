@@ -36,8 +36,10 @@ const REMOVED: &str = "removed";
 const DIVERGED: &str = "diverged";
 
 /// What an operator does about damaged or outdated data.
-pub const REMEDY: &str = "If other members have the data, start this member with empty directories. Otherwise restore a \
-    snapshot, or save what is intact with `kv utl salvage DATA_DIR FILE`: see docs/guides/damage.md";
+pub const REMEDY: &str = "Delete no files: they may have the only copy of some writes. If other members are down, start \
+    them, and then this one. If they have a leader and the data, move this member's directories aside, and start it. \
+    Otherwise save what is intact with `kv utl salvage DATA_DIR FILE`, or restore a snapshot, which loses all later \
+    writes: see docs/guides/damage.md";
 
 /// How many times to ask whether the cluster has replaced a removed member. The member that answers may lag.
 const LAG_ATTEMPTS: usize = 10;
