@@ -118,7 +118,8 @@ pub(crate) fn not_a_member(cluster: &Cluster) -> Vec<Finding> {
                 node.problem,
                 cluster.members.len()
             ),
-            "",
+            "Whether a member was removed there cannot be seen from here, so read its log, and delete nothing. If this \
+             cluster was recovered without it, it may have the only copy of some writes.",
         ).with_guess(format!(
                 "Its member was removed, or the address is wrong. Give the clients the current members:  --endpoints={}",
                 quote_for_shell(&urls)
@@ -132,17 +133,25 @@ fn fix_of_silence(node: &MemberProbe) -> String {
     const LOG: &str =
         "Find the last error of its log here:  docs/guides/members.md#if-a-member-does-not-start";
     match node.silence {
-        Some(Silence::Refused) => "Start the server there. If it runs, check its --listen-client-urls.".into(),
-        Some(Silence::Handshake) => "Check the scheme and the port in --endpoints, and --cacert, --cert and --key.".into(),
-        Some(Silence::Healthy) => "A login may take too long. To wait longer for it:  kv doctor --dial-timeout=10s".into(),
+        Some(Silence::Refused) => {
+            "Start the server there. If it runs, check its --listen-client-urls.".into()
+        }
+        Some(Silence::Handshake) => {
+            "Check the scheme and the port in --endpoints, and --cacert, --cert and --key.".into()
+        }
+        Some(Silence::Healthy) => {
+            "A login may take too long. To wait longer for it:  kv doctor --dial-timeout=10s".into()
+        }
         None if node.is_unseen() => "The member does not know the token. Log in again.".into(),
         Some(Silence::NoData) => format!(
             "If its disk is not mounted, mount it. Otherwise wait: it gets the data from the other members.\n{LOG}"
         ),
-        Some(Silence::OtherCluster) => "Check that the members that answer have the data that you want. Then stop this one, move its \
-                          data directory away, and start it with --initial-cluster-state=existing. The writes that only \
-                          it has are lost, so keep that directory."
-            .into(),
+        Some(Silence::OtherCluster) => {
+            "Check its address and its --data-dir. Which side has the right data cannot be seen \
+            from here. It may have the only copy of some writes, so delete nothing.\n\
+            To choose one side:  docs/guides/members.md#if-a-member-does-not-start"
+                .into()
+        }
         Some(Silence::NotServing | Silence::OtherProgram) => format!(
             "Its cause cannot be seen from here. It may still be starting, or the connection from here may fail.\n{LOG}"
         ),

@@ -39,16 +39,19 @@ fn compaction(cluster: &Cluster) -> String {
     }
 }
 
-/// Returns how to replace a member whose data differs, and what that loses.
+/// Returns how to save the data of a member that differs, how to replace it, and what that loses.
 fn replacement(cluster: &Cluster) -> String {
     let steps = if cluster.runs_kv() {
-        "Then stop it, move its data directory away, and start it with the same command as always."
+        "stop it, move its data directory away, and start it with the same command as always."
     } else {
-        "Then remove it from the cluster, move its data directory away, and add it again."
+        "remove it from the cluster, move its data directory away, and add it again."
     };
     format!(
-        "Replacing a member loses the writes that only this member has, even acknowledged ones.\n\
-         First save its data:  kv snapshot save FILE --endpoints=ITS_URL\n{steps}"
+        "Which data is right cannot be seen from here. The member that differs may have the only copy of some writes.\n\
+         First save its data:  kv snapshot save FILE --endpoints=ITS_URL\n\
+         To read from one member:  kv get KEY --consistency=s --endpoints=ITS_URL\n\
+         Replacing a member loses the writes that only this member has, even acknowledged ones. Only if you need none \
+         of them, {steps}"
     )
 }
 
@@ -109,7 +112,7 @@ pub(crate) fn corrupt(cluster: &Cluster) -> Vec<Finding> {
         "Members have different data, and writes fail",
         format!("alarm CORRUPT of {}", list(&names)),
         format!(
-            "Replace the member whose data differs.\n{}\nFinally, allow writes again:  kv alarm disarm",
+            "{}\nFinally, allow writes again:  kv alarm disarm",
             replacement(cluster)
         ),
     )]
@@ -216,21 +219,14 @@ pub(crate) fn data_differs(cluster: &Cluster) -> Vec<Finding> {
         .iter()
         .filter(|(_, response)| agree(response.hash) < most);
     let wrong: Vec<String> = wrong.map(|(id, _)| cluster.name(*id)).collect();
-    let (problem, fix) = if most > cluster.members.len() / 2 {
-        (
-            format!("{} has other data than the majority", list(&wrong)),
-            "Replace that member.",
-        )
+    let problem = if most > cluster.members.len() / 2 {
+        format!("{} has other data than the majority", list(&wrong))
     } else {
-        (
-            "The members have different data".to_string(),
-            "Find out which member is right, and replace the others one at a time.\n\
-             To read from one member:  kv get KEY --consistency=s --endpoints=URL",
-        )
+        "The members have different data".to_string()
     };
 
     let evidence = Vec::from_iter(lines).join("\n");
-    let fix = format!("{fix}\n{}", replacement(cluster));
+    let fix = format!("{} Replace one member at a time.", replacement(cluster));
     vec![finding(Level::Broken, problem, evidence, fix)]
 }
 

@@ -57,11 +57,18 @@ pub(crate) fn even_members(cluster: &Cluster) -> Vec<Finding> {
     if all == 0 || all % 2 == 1 {
         return Vec::new();
     }
+
+    // Nothing is known about the data of a member that does not answer.
+    let fix = if cluster.voters().all(|voter| cluster.has_status(voter)) {
+        "Add a member, or remove one:  docs/guides/members.md"
+    } else {
+        "Fix the other problems in this list first."
+    };
     vec![finding(
         Level::Note,
         format!("{all} members tolerate no more failures than {}", all - 1),
         "the number of voting members is even",
-        "Add a member, or remove one:  docs/guides/members.md",
+        fix,
     )]
 }
 
@@ -81,7 +88,10 @@ pub(crate) fn never_started(cluster: &Cluster) -> Vec<Finding> {
             format!(
                 "If it runs, read its log. \
                  Check that it runs the same program as the others: etcd and kv cannot form one cluster. \
-                 Start it with --initial-cluster-state=existing, or remove it:  kv member remove {:x}",
+                 Otherwise start it with --initial-cluster-state=existing.\n\
+                 Whether it has data cannot be seen from here. If this cluster was founded again or recovered, that may be \
+                 the only copy of some writes.\n\
+                 Only if its address is wrong, or its machine has no data, remove it:  kv member remove {:x}",
                 member.id
             ),
         )

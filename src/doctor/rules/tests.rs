@@ -812,6 +812,59 @@ fn fixes_that_delete_data_say_what_is_lost() {
 }
 
 #[test]
+fn member_with_unknown_data_may_have_the_only_copy() {
+    type Case = (&'static str, fn(&mut Cluster));
+    let cases: &[Case] = &[
+        ("never-started", |c| c.members[2].name.clear()),
+        ("not-a-member", |c| {
+            silence(c, 2);
+            c.members.truncate(2);
+        }),
+        ("unreachable", |c| {
+            silence(c, 2);
+            c.nodes[2].silence = Some(Silence::OtherCluster);
+        }),
+        ("corrupt", |c| alarm(c, AlarmType::Corrupt)),
+        ("data-differs", |c| {
+            c.hashes = vec![(1, hash(5, 9)), (2, hash(5, 9)), (3, hash(6, 9))];
+        }),
+    ];
+    for (rule, spoil) in cases {
+        let mut cluster = healthy();
+        spoil(&mut cluster);
+        let (name, finding) = &examine(&cluster)[0];
+        assert_eq!(name, rule);
+
+        let (before, _) = finding.fix.split_once("the only copy").expect(rule);
+        assert!(before.contains("cannot be seen from here"), "{finding:?}");
+        for step in ["member remove", "move its", "Replace"] {
+            assert!(!before.contains(step), "{finding:?}");
+        }
+    }
+}
+
+#[test]
+fn report_of_another_cluster_is_the_only_finding_of_one_side() {
+    let report = "kv_other_cluster{has_leader=\"false\",peer_urls=\"http://10.0.0.3:2380\"} 1\n";
+    for has_status in [true, false] {
+        let mut cluster = healthy();
+        silence(&mut cluster, 2);
+        cluster.members[2].name.clear();
+        show(
+            &mut cluster,
+            "",
+            &format!("{report}etcd_server_has_leader 1\n"),
+        );
+        if !has_status {
+            silence(&mut cluster, 0);
+        }
+
+        let names = Vec::from_iter(examine(&cluster).into_iter().map(|(name, _)| name));
+        assert_eq!(names, ["other-cluster"]);
+    }
+}
+
+#[test]
 fn clients_are_not_sent_to_a_member_whose_force_has_removed_the_others() {
     let mut cluster = healthy();
     cluster.members.truncate(1);
