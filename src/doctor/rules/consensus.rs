@@ -117,12 +117,15 @@ pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
     if all > 0 && alive + waiting.len() >= needed {
         return vec![finding(
             Level::Broken,
-            "A majority runs, but its quorum cannot be seen from here",
+            "Too few members serve clients, and the cause cannot be seen from here",
             format!(
                 "connections are accepted, but no clients are served at {}",
                 list(&waiting)
             ),
-            "Find the last error of their logs here:  docs/guides/members.md#if-a-member-does-not-start",
+            "Start the members that are down. For the others, find the last error of their logs here:  \
+             docs/guides/members.md#if-a-member-does-not-start\n\
+             A member that has lost its data does not count for the quorum. If too few have data:  \
+             docs/guides/members.md#recover-from-a-lost-quorum",
         )];
     }
 
@@ -185,10 +188,19 @@ pub(crate) fn no_redundancy(cluster: &Cluster) -> Vec<Finding> {
     if !has_lost_redundancy {
         return Vec::new();
     }
+
+    // In kv, an added member votes once it has caught up. The member list does not tell it from a founder.
+    let has_unstarted = cluster.voters().any(|voter| voter.name.is_empty());
+    let (outcome, needed) = if has_unstarted && cluster.runs_kv() {
+        let doubt = "and one that has never started counts only if it is a founder";
+        ("may lose", doubt.into())
+    } else {
+        ("loses", format!("{needed} are needed"))
+    };
     vec![finding(
         Level::Risk,
-        "If one more member fails, the cluster loses its quorum",
-        format!("{alive} of {all} members answer, {needed} are needed"),
+        format!("If one more member fails, the cluster {outcome} its quorum"),
+        format!("{alive} of {all} members answer, {needed}"),
         if cluster.runs_kv() {
             "Start the member that is down, with the same command as always. If it has lost its disk, it gets the \
                  data from the others.\n\

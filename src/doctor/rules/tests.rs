@@ -313,6 +313,30 @@ fn causes_come_before_their_consequences() {
 }
 
 #[test]
+fn member_that_serves_no_clients_is_not_taken_for_a_part_of_a_majority() {
+    let mut cluster = healthy();
+    lose_sight(&mut cluster, |_| {});
+    cluster.nodes[1].silence = Some(Silence::NotServing);
+
+    let (_, first) = &examine(&cluster)[0];
+    assert!(first.problem.starts_with("Too few members"), "{first:?}");
+    assert!(first.fix.contains("#recover-from-a-lost"), "{first:?}");
+}
+
+#[test]
+fn quorum_of_kv_may_not_need_a_voter_that_has_never_started() {
+    for (server, is_certain) in [(KV, false), (ETCD, true)] {
+        let mut cluster = healthy_of(4);
+        show(&mut cluster, "", server);
+        cluster.members[3].name.clear();
+        cluster.nodes.pop();
+
+        let evidence = &consensus::no_redundancy(&cluster)[0].evidence;
+        assert_eq!(evidence.contains("3 are needed"), is_certain, "{evidence}");
+    }
+}
+
+#[test]
 fn endpoints_with_the_same_tls_error_are_one_finding() {
     let mut cluster = Cluster {
         own_certificate: Some("client.crt: issued by ours".into()),
