@@ -272,11 +272,19 @@ pub(crate) fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
     if issuers.len() > 1 && !all_self_signed {
         let lines = issuers.iter();
         let lines = lines.map(|(issuer, members)| format!("{}: issued by {issuer}", list(members)));
+        let fix = if cluster
+            .running()
+            .any(|node| !key_generations(node).is_empty())
+        {
+            "Copy the current key file to the --cluster-key-file of every member; no restart is needed."
+        } else {
+            "Issue all of them from one CA, or put both CAs into the --peer-trusted-ca-file of every member."
+        };
         findings.push(finding(
             Level::Broken,
             "The peer certificates come from different CAs, and a member is cut off",
             Vec::from_iter(lines).join("\n"),
-            "Issue all of them from one CA, or put both CAs into the --peer-trusted-ca-file of every member.",
+            fix,
         ));
     }
     findings
@@ -521,6 +529,28 @@ pub(crate) fn client_certificate(cluster: &Cluster) -> Vec<Finding> {
         fix,
     );
     Vec::from_iter((!lines.is_empty()).then_some(found))
+}
+
+/// Returns the generations of the cluster key that a member trusts.
+fn key_generations(node: &MemberProbe) -> Vec<u64> {
+    let label = node.label("kv_cluster_key", "generations");
+    Vec::from_iter(label.unwrap_or_default().split(',').flat_map(str::parse))
+}
+
+/// Finds members that lack the newest cluster key. Their open connections still work.
+pub(crate) fn stale_key(cluster: &Cluster) -> Vec<Finding> {
+    let newest = cluster.running().flat_map(key_generations).max();
+    each(cluster, |node, name| {
+        let (own, newest) = (key_generations(node).into_iter().max()?, newest?);
+        (own < newest).then(|| {
+            finding(
+                Level::Risk,
+                format!("{name} lacks the new cluster key, and is cut off once that signs and a connection ends"),
+                format!("its newest key has the generation {own}, and that of another member {newest}"),
+                "Copy the current key file to it. Until then, restart no member, and do not continue the rotation.",
+            )
+        })
+    })
 }
 
 pub(crate) fn key_rotation(cluster: &Cluster) -> Vec<Finding> {

@@ -45,6 +45,7 @@ const CAUSES: &[Rule] = &[
         "unsupported-certificate",
         addresses::unsupported_certificate,
     ),
+    ("stale-key", addresses::stale_key),
     ("disk-full", data::disk_full),
     ("data-differs", data::data_differs),
     ("corrupt", data::corrupt),

@@ -620,6 +620,10 @@ fn each_rule_detects_its_condition() {
         (&[], |c| {
             show(c, "", "kv_cluster_key{generations=\"2\"} 1\n");
         }),
+        (&["stale-key", "key-rotation"], |c| {
+            show(c, "", "kv_cluster_key{generations=\"2,1\"} 1\n");
+            c.nodes[2].metrics = Metrics::parse("kv_cluster_key{generations=\"1\"} 1\n");
+        }),
         (&["unfinished-tls"], |c| {
             let open = "kv_tls_requires_certificate{port=\"client\"} 0\n";
             show(
@@ -898,6 +902,15 @@ fn clients_are_not_sent_to_a_member_whose_force_has_removed_the_others() {
     let findings = examine(&cluster);
     assert_eq!(findings[0].0, "force-flag");
     assert!(!format!("{findings:?}").contains("Give the clients"));
+}
+
+#[test]
+fn cluster_with_a_key_gets_no_advice_about_ca_files() {
+    let mut cluster = healthy();
+    cluster.peer_certificates = vec![(1, issued_by("old")), (2, issued_by("new"))];
+    show(&mut cluster, "", "kv_cluster_key{generations=\"2\"} 1\n");
+    let fix = &addresses::peer_certificates(&cluster)[0].fix;
+    assert!(fix.contains("--cluster-key-file"), "{fix}");
 }
 
 #[test]
