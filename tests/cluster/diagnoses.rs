@@ -218,6 +218,11 @@ table! {
         named: "The next start of HIT would fail",
         remedy: Some(("Put back or correct the files", "renew peer $hit; await sh -c '! kv doctor | grep \"next start\"'; restart $hit")),
     }
+    deleted_log hits leader {
+        fault: "rm 10.0.0.$hit/data/member/wal/*.wal",
+        named: "The next start of HIT would fail",
+        remedy: Some(("then restart it: it gets all data", "restart $hit")),
+    }
     unmounted_disk hits follower {
         flags: "--wait-for-disk=0s",
         fault: "crash $hit; mv 10.0.0.$hit/data volume; start $hit",

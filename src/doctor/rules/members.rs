@@ -132,11 +132,19 @@ pub(crate) fn next_start(cluster: &Cluster) -> Vec<Finding> {
     each(cluster, |node, name| {
         let parts = node.metrics.by_label("kv_next_start_fails", "part");
         let (part, _) = parts.into_iter().find(|(_, is_broken)| *is_broken > 0.0)?;
+        let fix = if part == "log" {
+            "Restart or replace no other member. First save its data:  kv snapshot save FILE --endpoints=ITS_URL\n\
+             If the others have a quorum without it, then restart it: it gets all data from them. Otherwise stop the \
+             clients, save its data again, and restore that file:  docs/guides/backup.md#restore-a-cluster"
+        } else {
+            "Put back or correct the files, and restart no member before this finding is gone."
+        };
+
         Some(finding(
             Level::Risk,
             format!("The next start of {name} would fail, because it cannot use its {part}"),
             "it has read them again; its log has the error, in the line \"the next start of this member would fail\"",
-            "Put back or correct the files, and restart no member before this finding is gone.",
+            fix,
         ))
     })
 }

@@ -3,6 +3,7 @@
 //! A running member keeps what it has read. So a truncated key or a typo in the configuration file can stay unnoticed for
 //! months, until all members restart at once. Each time such a file changes, this task reads them all as a start does.
 
+use std::fs::DirEntry;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -51,6 +52,12 @@ fn check_if_changed(running: &Config, known: Stamps) -> Stamps {
             .then(|| format!("{} is missing", member.display()))
             .as_deref(),
     );
+
+    let (_, log, _) = kv_raft::member_dirs(&running.data_dir, running.wal_dir.as_deref());
+    let is_deleted = !is_missing && lacks_segments(&log);
+    let error = is_deleted.then(|| format!("{} has no .wal file", log.display()));
+    report("log", error.as_deref());
+
     if !known.is_empty() && known.iter().all(|(path, before)| stamp(path) == *before) {
         return known;
     }
@@ -69,6 +76,12 @@ fn check_if_changed(running: &Config, known: Stamps) -> Stamps {
         report(part, problem.map(|(_, reason)| &reason.text[..]));
     }
     files
+}
+
+/// Returns true if the directory `log` can be read, and has no segment.
+fn lacks_segments(log: &Path) -> bool {
+    let is_segment = |file: DirEntry| file.path().extension() == Some("wal".as_ref());
+    std::fs::read_dir(log).is_ok_and(|files| !files.flatten().any(is_segment))
 }
 
 /// Sets the metric, and logs the `error` if the part has been usable so far.
