@@ -241,6 +241,18 @@ drills! {
         remedy: "grep 'at its former address.*only copy.*move it aside' 2.log; swap; start 2 3",
         keeps: "before last",
     },
+    majority_is_reverted_to_older_images: Drill {
+        // The restarts give the reverted members a later term than the third one has.
+        fault: "cluster $join; crash 1 2 3; for n in 1 3; do cp -a 10.0.0.$n/data image$n; done
+            start 1 2 3; for n in $(seq 40); do write 2 last; done; crash 1 2 3
+            for n in 1 3; do rm -r 10.0.0.$n/data; mv image$n 10.0.0.$n/data; done
+            for round in 1 2 3 4 5; do crash 1 3; start 1 3; write 1 stray; done
+            start 2; logs 2 'committed entries that the leader lacks'; await is_stopped 2",
+        health: 1,
+        doctor: "m2 does not answer",
+        remedy: "logs 2 'add --recover once'; move_aside 1 3; once 2 --recover; start 2; write 2 recovered; start 1 3",
+        keeps: "before last recovered",
+    },
     link_is_broken: Drill {
         fault: "cluster $join; for n in 1 3; do ip -n 10.0.0.$n route add blackhole 10.0.0.2; done; write 3 meanwhile",
         health: 1,

@@ -179,10 +179,16 @@ impl Log {
         self.committed.load(Ordering::Acquire)
     }
 
-    /// Returns true if the leader's entry `id` conflicts with this member's committed entries, so that no log can
-    /// contain both.
-    pub(crate) fn contradicts(&self, id: LogId) -> bool {
-        self.state.lock().committed.is_some_and(|committed| {
+    /// Returns true if the entries `ids` prove that the leader of `term` lacks entries that this member has committed.
+    pub(crate) fn contradicts(&self, term: u64, mut ids: impl Iterator<Item = LogId>) -> bool {
+        let state = self.state.lock();
+        // A former leader may lack them. A vote is saved before any commit of its term.
+        let is_former = state.vote.is_some_and(|vote| vote.leader_id().term > term);
+        let Some(committed) = state.committed.filter(|_| !is_former) else {
+            return false;
+        };
+
+        ids.any(|id| {
             let differs_at_commit = id.index() == committed.index() && id != committed;
             let is_newer_before_commit = id.index() < committed.index() && id > committed;
             differs_at_commit || is_newer_before_commit

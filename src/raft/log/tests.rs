@@ -407,3 +407,27 @@ async fn read_index_covers_the_whole_log_until_an_entry_of_the_term_is_committed
     store.save_vote(&vote(3)).await.expect("saved");
     assert_eq!(store.log.read_index(2), None);
 }
+
+#[tokio::test]
+async fn only_a_current_leader_can_contradict_committed_entries() {
+    let scratch = TempDir::new().expect("a directory");
+    let mut store = open_in(&scratch, 0);
+    store.save_vote(&Vote::new(5, 2)).await.expect("saved");
+    store
+        .save_committed(Some(log_id(3, 10)))
+        .await
+        .expect("saved");
+
+    // Columns: the leader's term, its entry, whether that is a proof.
+    for (term, id, expected) in [
+        (5, log_id(3, 10), false),
+        (5, log_id(2, 9), false),
+        (5, log_id(5, 11), false),
+        (5, log_id(5, 10), true),
+        (6, log_id(4, 9), true),
+        (4, log_id(4, 10), false),
+    ] {
+        let found = store.log.contradicts(term, [id].into_iter());
+        assert_eq!(found, expected, "{id} in term {term}");
+    }
+}

@@ -32,6 +32,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::{Blocked, Node, stalls};
+use crate::admission::choose_history;
 use crate::apply::snapshot;
 use crate::apply::snapshot::Content;
 use crate::log::entry;
@@ -143,20 +144,33 @@ impl Node {
         appends.transfer_steps.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Stops a member that was imported from etcd, if the entries `ids` from its first leader conflict with its own
-    /// committed entries. openraft would not notice the conflict, because it assumes that committed entries match.
-    fn check_same_history(&self, mut ids: impl Iterator<Item = entry::LogId>) -> Result<(), Fault> {
-        if self.state().incarnation() != 0 || !ids.any(|id| self.log().contradicts(id)) {
+    /// Stops this member if the entries `ids` from the leader of `term` conflict with its own committed entries. openraft
+    /// assumes that committed entries match, and would truncate what may be the only copy of acknowledged writes.
+    fn check_same_history(
+        &self,
+        term: u64,
+        ids: impl Iterator<Item = entry::LogId>,
+    ) -> Result<(), Fault> {
+        if !self.log().contradicts(term, ids) {
             return Ok(());
         }
 
-        let fault = Fault::Diverged(
-            "this member has committed entries that the leader lacks: etcd has run again after other members moved to \
-             kv, so there are two histories. To keep that of kv, move the directories of this member away, and start \
-             it with --initial-cluster-state=existing. To keep that of etcd, stop all members, and on each, move \
-             member away, and rename member.etcd to member. In a --wal-dir, replace the files with those in wal.etcd"
-                .into(),
-        );
+        // An imported member has no incarnation before its first leader.
+        let cause = if self.state().incarnation() == 0 {
+            "etcd has run again after other members moved to kv, so there are two histories. Each may have writes that \
+             the other lacks. To keep that of kv, move the directories of this member away, and start it with \
+             --initial-cluster-state=existing. To keep that of etcd, stop all members, and on each, move member away, and \
+             rename member.etcd to member. In a --wal-dir, replace the files with those in wal.etcd"
+                .into()
+        } else {
+            format!(
+                "other members have lost writes, for example because they were reverted to older disk images. {}",
+                choose_history()
+            )
+        };
+        let fault = Fault::Diverged(format!(
+            "this member has committed entries that the leader lacks: {cause}"
+        ));
         self.end(&fault);
         Err(fault)
     }
@@ -491,8 +505,9 @@ impl<L: LeaseService> Connection<L> {
             self.node
                 .record_leader_contact(*request.vote.leader_id().node_id());
             let ids = request.entries.iter().map(|entry| entry.log_id);
+            let term = request.vote.leader_id().term;
             self.node
-                .check_same_history(ids.chain(request.prev_log_id))?;
+                .check_same_history(term, ids.chain(request.prev_log_id))?;
         }
 
         // Reject entries while the disk hangs. openraft may be blocked saving a vote, and would queue every
