@@ -136,12 +136,14 @@ pub(crate) fn damaged(cluster: &Cluster) -> Vec<Finding> {
         (since < Duration::from_secs(24 * 3600)).then(|| {
             finding(
                 Level::Risk,
-                format!("{name} had damaged data, and its disk may be failing"),
+                format!("{name} had damaged data, or an older copy of its data"),
                 format!(
                     "the other members replaced its data {} ago",
                     rounded_duration(since)
                 ),
-                "Its log names the damage. Check its disk:  dmesg | grep -i 'i/o error'",
+                "Keep its former files, in member/snap/old.* and member/wal/old.*. If other members have lost data too, they \
+                 may have the only copy of some writes.\n\
+                 Its log names the cause. After damage, check its disk:  dmesg | grep -i 'i/o error'",
             )
         })
     })

@@ -872,6 +872,19 @@ fn member_with_unknown_data_may_have_the_only_copy() {
 }
 
 #[test]
+fn files_that_a_repair_has_saved_may_have_the_only_copy() {
+    let mut cluster = healthy();
+    let now = Timestamp::now().as_second();
+    show(
+        &mut cluster,
+        "",
+        &format!("kv_damage_repaired_timestamp_seconds {now}\n"),
+    );
+    let fix = &data::damaged(&cluster)[0].fix;
+    assert!(fix.contains("old.*") && fix.contains("only copy"), "{fix}");
+}
+
+#[test]
 fn report_of_another_cluster_is_the_only_finding_of_one_side() {
     let report = "kv_other_cluster{has_leader=\"false\",peer_urls=\"http://10.0.0.3:2380\"} 1\n";
     for has_status in [true, false] {

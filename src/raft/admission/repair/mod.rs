@@ -278,7 +278,7 @@ impl Repair {
         for dir in [&self.snap, &self.wal] {
             let saved = dir.join(&note.name);
             disk.create_dir(&saved)?;
-            info!(path = %saved.display(), "moving old files to another directory; keep them until the cluster has all data that you need");
+            info!(path = %saved.display(), "moving old files to another directory; if other members have lost data too, they may have the only copy of some writes, so keep them until the cluster has all data that you need");
 
             for path in disk.list(dir)? {
                 let name = path.file_name().unwrap_or_default();
