@@ -261,7 +261,7 @@ fn names_the_reason_why_a_running_member_does_not_answer() {
     pair.iter_mut().for_each(Server::kill);
     pair[0].spawn();
     servers.iter().for_each(|server| server.signal("-CONT"));
-    reports("its data belongs to another cluster");
+    reports("Another cluster runs beside this one");
 }
 
 #[test]
