@@ -134,8 +134,9 @@ pub(crate) fn next_start(cluster: &Cluster) -> Vec<Finding> {
         let (part, _) = parts.into_iter().find(|(_, is_broken)| *is_broken > 0.0)?;
         let fix = if part == "log" {
             "Restart or replace no other member. First save its data:  kv snapshot save FILE --endpoints=ITS_URL\n\
-             If the others have a quorum without it, then restart it: it gets all data from them. Otherwise stop the \
-             clients, save its data again, and restore that file:  docs/guides/backup.md#restore-a-cluster"
+             If the others have a quorum without it, then restart it: it gets all data from them. If it does not start, \
+             move its directories aside, and start it with --initial-cluster-state=existing.\n\
+             Without that quorum, stop the clients, save its data again, and restore that file:  docs/guides/backup.md#restore-a-cluster"
         } else {
             "Put back or correct the files, and restart no member before this finding is gone."
         };

@@ -78,10 +78,13 @@ fn check_if_changed(running: &Config, known: Stamps) -> Stamps {
     files
 }
 
-/// Returns true if the directory `log` can be read, and has no segment.
+/// Returns true if the directory `log` is missing, or has no segment.
 fn lacks_segments(log: &Path) -> bool {
     let is_segment = |file: DirEntry| file.path().extension() == Some("wal".as_ref());
-    std::fs::read_dir(log).is_ok_and(|files| !files.flatten().any(is_segment))
+    match std::fs::read_dir(log) {
+        Ok(files) => !files.flatten().any(is_segment),
+        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+    }
 }
 
 /// Sets the metric, and logs the `error` if the part has been usable so far.
