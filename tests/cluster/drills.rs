@@ -247,7 +247,8 @@ drills! {
             start 1 2 3; for n in $(seq 40); do write 2 last; done; crash 1 2 3
             for n in 1 3; do rm -r 10.0.0.$n/data; mv image$n 10.0.0.$n/data; done
             for round in 1 2 3 4 5; do crash 1 3; start 1 3; write 1 stray; done
-            start 2; logs 2 'committed entries that the leader lacks'; await is_stopped 2",
+            start 2; logs 2 'committed entries that the leader lacks'; await is_stopped 2
+            crash 1 3; rm 2.log; start 2; logs 2 'committed entries that the leader lacks'; await is_stopped 2; start 1 3",
         health: 1,
         doctor: "m2 does not answer",
         remedy: "logs 2 'add --recover once'; move_aside 1 3; once 2 --recover; start 2; write 2 recovered; start 1 3",

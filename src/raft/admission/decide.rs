@@ -28,7 +28,7 @@ fn no_others() -> Reason {
 }
 
 /// Returns the advice for a member whose data has diverged from that of the others.
-pub(crate) fn choose_history() -> String {
+pub(super) fn choose_history() -> String {
     format!(
         "Each side may have writes that the other lacks, so choose one, and delete no files. To continue without the writes \
          of this member, move its data directory aside, and start it with --join, or with an --initial-cluster that lists \

@@ -28,8 +28,8 @@ use kv_storage::wal;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 
+pub(crate) use self::decide::Files;
 use self::decide::{Action, Flags, HAS_DATA, OTHER_TOKEN, Question, combine, decide};
-pub(crate) use self::decide::{Files, choose_history};
 pub use self::decide::{Mode, Reply};
 pub use self::judge::{OwnFlags, Ruling, Source, Standing};
 pub use self::newcomer::Newcomer;

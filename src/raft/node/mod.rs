@@ -53,6 +53,7 @@ pub use self::serve::{LeaseService, LogJoin};
 use self::space::DiskSpace;
 pub use self::stalls::{Stall, Stalls};
 pub use self::view::Status;
+use super::admission::repair::Repair;
 use super::apply::State;
 use super::apply::applier::{Adapter, OverQuota};
 use super::apply::checkpoint::{CheckpointConfig, Checkpointer};
@@ -85,6 +86,8 @@ struct Inner {
     timing: Timing,
     clock: Arc<dyn Clock>,
     fatal: Fatal,
+    /// Tells the next start that the data must not be used.
+    repair: Repair,
 
     raft: Raft<Types, Adapter>,
     log: Arc<Log>,
@@ -272,6 +275,11 @@ impl Node {
             requests: Requests::new(&timing, &environment.clock),
             clock: environment.clock,
             fatal: environment.fatal,
+            repair: Repair::new(
+                environment.disk.clone(),
+                &options.data_dir,
+                options.wal_dir.as_deref(),
+            ),
             raft,
             log: opened.log,
             state: opened.state,

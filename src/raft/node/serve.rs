@@ -32,7 +32,6 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::{Blocked, Node, stalls};
-use crate::admission::choose_history;
 use crate::apply::snapshot;
 use crate::apply::snapshot::Content;
 use crate::log::entry;
@@ -155,22 +154,28 @@ impl Node {
             return Ok(());
         }
 
-        // An imported member has no incarnation before its first leader.
-        let cause = if self.state().incarnation() == 0 {
-            "etcd has run again after other members moved to kv, so there are two histories. Each may have writes that \
-             the other lacks. To keep that of kv, move the directories of this member away, and start it with \
-             --initial-cluster-state=existing. To keep that of etcd, stop all members, and on each, move member away, and \
-             rename member.etcd to member. In a --wal-dir, replace the files with those in wal.etcd"
-                .into()
-        } else {
-            format!(
-                "other members have lost writes, for example because they were reverted to older disk images. {}",
-                choose_history()
-            )
+        let diverged = |cause| {
+            Fault::Diverged(format!(
+                "this member has committed entries that the leader lacks: {cause}"
+            ))
         };
-        let fault = Fault::Diverged(format!(
-            "this member has committed entries that the leader lacks: {cause}"
-        ));
+        // An imported member has no incarnation before its first leader.
+        let fault = if self.state().incarnation() == 0 {
+            diverged(
+                "etcd has run again after other members moved to kv, so there are two histories. Each may have writes that \
+                 the other lacks. To keep that of kv, move the directories of this member away, and start it with \
+                 --initial-cluster-state=existing. To keep that of etcd, stop all members, and on each, move member away, \
+                 and rename member.etcd to member. In a --wal-dir, replace the files with those in wal.etcd",
+            )
+        } else {
+            // Save the proof. At a later start, the leader may send a snapshot, which would replace the data unnoticed.
+            let fault = diverged(
+                "other members have lost writes, for example because they were reverted to older disk images",
+            );
+            self.0
+                .repair
+                .report_divergence(&fault, self.clock().wall_ms())
+        };
         self.end(&fault);
         Err(fault)
     }
