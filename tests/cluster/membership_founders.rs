@@ -260,7 +260,7 @@ async fn founder_with_a_mistyped_token_reports_the_mismatch_and_does_not_join() 
     eventually("further attempts", async || mismatches() >= goal).await;
     let log = servers[2].log();
     assert!(log.contains(MISMATCH) && !log.contains("ready to serve"));
-    servers[0].logged("another --initial-cluster-token").await;
+    servers[0].logged("--initial-cluster-token is wrong").await;
 
     servers[2].kill();
     servers[2].add_flag("--initial-cluster-token=etcd-cluster".into());
