@@ -167,7 +167,7 @@ impl Roster {
             return !self.never_started.contains(&id) && id == member_id(&flags.urls, &flags.token);
         }
         let is_former_self = |member: &Member| member.id == id && is_at(member, &flags.urls);
-        self.started().count() > 1 && self.started().any(is_former_self)
+        self.members.len() > 1 && self.started().any(is_former_self)
     }
 }
 
