@@ -23,7 +23,7 @@ const SLOW_LOOKUP: Duration = Duration::from_millis(200);
 
 type Found = Result<Vec<SocketAddr>, LookupFailure>;
 
-/// Why a host has no address. The texts are those of Go.
+/// Why a host has no address.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum LookupFailure {
     /// No name server has answered, which does not prove that the host is unknown.
@@ -35,6 +35,11 @@ pub(crate) enum LookupFailure {
     #[error("{0}")]
     System(String),
 }
+
+/// The failed lookup of a host name, with the text of Go.
+#[derive(Debug, thiserror::Error)]
+#[error("lookup {0}: {1}")]
+pub(crate) struct LookupError(pub(crate) String, pub(crate) LookupFailure);
 
 #[derive(Default)]
 struct Host {
@@ -99,7 +104,8 @@ async fn resolve_with(
         () = tokio::time::sleep(SLOW_LOOKUP), if known.is_some() => known.map(Ok),
     };
     let found = found.ok_or(io::ErrorKind::Interrupted)?;
-    found.map_err(io::Error::other)
+    let name = split_host_port(host).map_or(host, |(name, _)| name);
+    found.map_err(|failure| io::Error::other(LookupError(name.into(), failure)))
 }
 
 fn start(

@@ -14,7 +14,7 @@ use std::{fmt, io};
 use kv_base::{LocalCause, Reason, os_text, reason};
 use kv_text::go;
 
-use crate::hosts::LookupFailure;
+use crate::hosts::LookupError;
 
 const UNKNOWN_SCHEME: &str = "URL scheme must be http, https, unix, or unixs";
 
@@ -118,8 +118,8 @@ impl Address {
     /// Describes a failed lookup or connection attempt as Go does. Returns `None` for other errors.
     pub fn dial_failure(&self, error: &io::Error) -> Option<String> {
         let cause = error.get_ref();
-        if let Some(why) = cause.and_then(|cause| cause.downcast_ref::<LookupFailure>()) {
-            return Some(format!("dial tcp: lookup {}: {why}", self.host()));
+        if let Some(lookup) = cause.and_then(|cause| cause.downcast_ref::<LookupError>()) {
+            return Some(format!("dial tcp: {lookup}"));
         }
 
         error.raw_os_error()?;
@@ -330,6 +330,7 @@ fn check_as_go_does(text: &str) -> Result<(), Reason> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::hosts::LookupFailure;
 
     #[test]
     fn invalid_urls_get_etcds_error_messages() {
@@ -410,12 +411,12 @@ mod tests {
             ),
             (
                 "a:1",
-                io::Error::other(LookupFailure::UnknownHost),
+                io::Error::other(LookupError("a".into(), LookupFailure::UnknownHost)),
                 "dial tcp: lookup a: no such host",
             ),
             (
                 "a:1",
-                io::Error::other(LookupFailure::Temporary),
+                io::Error::other(LookupError("a".into(), LookupFailure::Temporary)),
                 "dial tcp: lookup a: Temporary failure in name resolution",
             ),
             (
