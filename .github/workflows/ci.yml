@@ -178,8 +178,7 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v7
-      - uses: mamba-org/setup-micromamba@v3
-        with: {micromamba-version: 2.9.0-0}
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target aarch64-apple-darwin,x86_64-unknown-linux-musl
       - run: make test-packaging SUITE="macos musl"
 
   advisories:
