@@ -26,6 +26,9 @@ DIFFERENCES = {
     "recovered": Difference("the cluster was recovered without this member", "A member exits if a cluster that was recovered from its data"),
     "copy": Difference("has the data of member .* belongs to member", "A copy of a data directory does not start"),
     "old-image": Difference("replaced by an older copy.*cannot replace it", "A member with an old disk image stops"),
+    "dead-learner": Difference(
+        r'(?s)"learner-id":"(\w+)".*member \1 is unreachable.*failed step: promote', "`member promote` needs a learner that responds"
+    ),
     "db-is-a-directory": Difference("failed step: has-db", "`member/snap/db` is a directory"),
 }
 
@@ -138,6 +141,7 @@ WORSE = {
     "recovered": f"{THREE} save check kill:123 token restore:1 force:1 unforce:1 announce-learner:2 start:23 check",
     "copy": f"{THREE} kill:123 copy:12 start:23 check",
     "old-image": "found:12 check keep:1 check putback:1 start:1 check",
+    "dead-learner": f"{THREE} announce-learner:4 start:4 check kill:4 promote:4 check",
     "db-is-a-directory": "found:1 check has-db:1 check",
     "reported": f"{THREE} save kill:123 restore:123 start:23 check kill:23 force:1 start:23 check",
 }
