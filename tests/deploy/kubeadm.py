@@ -45,6 +45,8 @@ def join(first, node):
     key = first.run("kubeadm init phase upload-certs --upload-certs").split()[-1]
     command = first.run("kubeadm token create --print-join-command")
     node.run(f"{command} --control-plane --certificate-key={key}", SLOW)
+    # A new kubelet exits if its API server stops before it has created this object.
+    node.wait(f"kubectl get csinode {node.name}")
 
 
 def voters(node):
