@@ -141,7 +141,7 @@ WORSE = {
     "recovered": f"{THREE} save check kill:123 token restore:1 force:1 unforce:1 announce-learner:2 start:23 check",
     "copy": f"{THREE} kill:123 copy:12 start:23 check",
     "old-image": "found:12 check keep:1 check putback:1 start:1 check",
-    "dead-learner": f"{THREE} announce-learner:4 start:4 check kill:4 promote:4 check",
+    "dead-learner": f"{THREE} announce-learner:4 start:4 check kill:4 wait:1 promote:4 check",
     "db-is-a-directory": "found:1 check has-db:1 check",
     "reported": f"{THREE} save kill:123 restore:123 start:23 check kill:23 force:1 start:23 check",
 }
