@@ -114,10 +114,15 @@ def check(kv, files):
 
     splits = {name: ALERT.search(ALERTS.read_text().split(f"alert: {name}")[1])[1] for name in ["TwoClusters", "OtherCluster"]}
     assert not any(map(ask, splits.values())), "an alert fires for one cluster"
-    # The first cluster then calls the second.
+
+    # The first cluster calls the second once it has a member at that address. Only a healthy cluster adds one.
     start(kv, "server", f"--port={PORTS[3]}")
-    run(kv, "member", "add", "other", "--learner", f"--peer-urls=http://localhost:{PORTS[3] + 1}")
+    run(kv, "local", "start", "infra3")
     deadline = time.monotonic() + PATIENCE
+    while not run(kv, "member", "add", "other", "--learner", f"--peer-urls=http://localhost:{PORTS[3] + 1}", codes=(0, 1)):
+        assert time.monotonic() < deadline, "the cluster adds no member"
+        use(kv)
+
     for name, expression in splits.items():
         while not ask(expression):
             assert time.monotonic() < deadline, f"{name} does not fire"
