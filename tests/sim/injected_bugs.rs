@@ -99,7 +99,7 @@ fn inject_into_a_copy() {
     for name in [".cargo", "man", "packaging", "proto", "src", "tests"] {
         copy(Path::new(name), &to.join(name));
     }
-    for name in ["Cargo.toml", "Cargo.lock", "README.md"] {
+    for name in [".python-version", "Cargo.toml", "Cargo.lock", "README.md"] {
         fs::copy(name, to.join(name)).expect("a copy");
     }
     let change = |file: &str, change: &dyn Fn(String) -> String| {
