@@ -240,7 +240,8 @@ def performance(results, figures):
         A median hides rare pauses. At commit dc0d0a97, the p99 at 500 puts per second was sampled 27 times, after restarts with a million
         keys. Two consecutive samples of kv were 177 and 133 ms, for an unknown reason. Its others were under 3 ms.
         etcd's worst was 10 ms. These pauses did not repeat in twelve such restarts at commit 753e434f, each followed by a compaction.
-        The longest of 60,000 puts then took 31 ms. With etcd, the longest of 25,000 took 152 ms.""")
+        The longest of 60,000 puts then took 31 ms. With etcd, the longest of 25,000 took 152 ms.
+        At commit 38c2e59e, the worst of 27 samples of the p99 was 4.6 ms, and etcd's was 4.2 ms.""")
 
     yield "## On loopback, without TLS"
     yield paragraph("""
@@ -257,7 +258,8 @@ def performance(results, figures):
     yield paragraph("""
         etcd recommends at most 8 GB of data, and is measured here with up to a million keys. The larger sizes are only for kv.
         [Sizing](reference/sizing.md) says what they mean for a cluster. Both axes of these charts are logarithmic.
-        Up to a million keys, they show the run on loopback above. Beyond that, they show the run of the next table.""")
+        Up to a million keys, they show the run on loopback above. Beyond that, they show the run of the next table, which can be
+        from another machine.""")
     yield image("memory", "Memory against the number of keys")
     yield image("restart", "Restart time against the number of keys")
     yield from many_keys(results)
