@@ -1,32 +1,29 @@
 //! DNS lookups: the address of a host, reverse lookups (PTR), and services (SRV).
 //!
-//! The standard library resolves host names, and `/etc/hosts` answers some reverse lookups. All other queries are sent
-//! to the name servers, one server after the other. A library writes and parses the packets. The queries are sent here,
-//! because a complete resolver would add about fifteen crates.
+//! The standard library resolves host names. hickory sends all other queries, with the settings of `/etc/resolv.conf`.
 
+use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
-use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
+use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts};
+use hickory_resolver::net::NetError;
+use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::net::xfer::{DnsHandle, FirstAnswer};
+use hickory_resolver::proto::op::{DnsRequestOptions, Query};
+use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
+use hickory_resolver::system_conf::read_system_conf;
+use hickory_resolver::{Hosts, NameServerPool, PoolContext, Resolver, TlsConfig};
 use kv_runtime::blocking::blocking;
-use simple_dns::rdata::{OPT, RData};
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
 
 /// Overrides the system's name servers, as `address:port,…`. Some servers, such as Consul, use another port.
 const SERVERS_VARIABLE: &str = "KV_NAME_SERVERS";
 
-/// How long to wait before querying the next name server. Responses are fast unless the packet was lost.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a reverse lookup waits for each name server. The handshake of a peer waits meanwhile.
+const REVERSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A DNS lookup tries at most this many name servers, the same limit as in the C library's resolver.
 const MAX_SERVERS: usize = 3;
-const PORT: u16 = 53;
-/// The size limit of a DNS response in bytes. Each query announces it to the name server with EDNS.
-const MAX_RESPONSE_BYTES: u16 = 4096;
-/// The bytes of a DNS header that count the records of its three sections.
-const RECORD_COUNTS: Range<usize> = 6..12;
 
 /// The contents of an SRV record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,28 +42,23 @@ pub fn resolve(host: &str) -> Option<String> {
     Some(address.ip().to_string())
 }
 
-/// Reverse lookup: the names of `address`.
+/// Reverse lookup: the names of `address`, from `/etc/hosts` or else from DNS.
 pub(crate) async fn reverse_lookup(address: IpAddr) -> io::Result<Vec<String>> {
     // The consensus thread calls this, and must not wait for a disk.
-    let read_files = || {
-        (
-            fs::read_to_string("/etc/hosts").unwrap_or_default(),
-            servers(),
-        )
-    };
-    let (hosts, servers) = blocking(read_files).await;
-    let known = in_hosts(&hosts, address);
-    if !known.is_empty() {
-        return Ok(known);
-    }
+    let read_files = || (Hosts::from_system().unwrap_or_default(), Settings::read());
+    let (hosts, settings) = blocking(read_files).await;
 
-    let answer = query_servers(&servers, &reverse(address), TYPE::PTR).await?;
-    ptr_names(&answer).ok_or_else(invalid)
+    let query = Query::query(address.into(), RecordType::PTR);
+    match hosts.lookup_static_host(&query) {
+        Some(known) => Ok(ptr_names(known.answers())),
+        None => settings.lookup_ptr(query).await,
+    }
 }
 
 /// The SRV records of a service such as `_etcd-server._tcp.example.com`, in the order in which to try them.
 pub async fn lookup_srv(service: &str) -> io::Result<Vec<SrvRecord>> {
-    let mut records = srv_records_from(&servers(), service).await?;
+    let settings = blocking(Settings::read).await;
+    let mut records = settings.lookup_srv(service).await?;
     arrange(&mut records);
     Ok(records)
 }
@@ -74,16 +66,6 @@ pub async fn lookup_srv(service: &str) -> io::Result<Vec<SrvRecord>> {
 /// Sorts SRV records into the order in which to try them. The order is partly random.
 pub fn arrange(records: &mut [SrvRecord]) {
     in_order(records, &mut |limit| fastrand::u32(..=limit));
-}
-
-async fn srv_records_from(servers: &[SocketAddr], service: &str) -> io::Result<Vec<SrvRecord>> {
-    let answer = query_servers(servers, service, TYPE::SRV).await?;
-    let records = srv_records(&answer).ok_or_else(invalid)?;
-    if records.is_empty() {
-        Err(io::Error::new(io::ErrorKind::NotFound, "no such host"))
-    } else {
-        Ok(records)
-    }
 }
 
 /// Sorts by ascending priority, and randomly by weight within a priority (RFC 2782).
@@ -107,198 +89,133 @@ fn in_order(records: &mut [SrvRecord], chance: &mut dyn FnMut(u32) -> u32) {
     }
 }
 
-fn servers() -> Vec<SocketAddr> {
-    if let Ok(given) = std::env::var(SERVERS_VARIABLE) {
-        let given = given
-            .split(',')
-            .filter_map(|address| address.trim().parse().ok());
-        return given.take(MAX_SERVERS).collect();
-    }
-
-    let settings = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let found = servers_in(&settings).take(MAX_SERVERS);
-    found.map(|server| SocketAddr::new(server, PORT)).collect()
+/// The name servers, the search list and the options of the system.
+#[derive(Default)]
+struct Settings {
+    servers: Vec<NameServerConfig>,
+    domain: Option<Name>,
+    search: Vec<Name>,
+    options: ResolverOpts,
 }
 
-async fn query_servers(servers: &[SocketAddr], name: &str, kind: TYPE) -> io::Result<Vec<u8>> {
-    // Reverse lookups decide about peer certificates, so the ID must be hard to guess for a forged response.
-    let mut id = [0; 2];
-    aws_lc_rs::rand::fill(&mut id).map_err(io::Error::other)?;
-
-    let question = question(u16::from_be_bytes(id), name, kind);
-    let bad = || io::Error::new(io::ErrorKind::InvalidInput, "invalid host name");
-    let question = question.ok_or_else(bad)?;
-
-    let mut failed = io::Error::new(io::ErrorKind::NotFound, "no name server is known");
-    for server in servers {
-        let asked = tokio::time::timeout(QUERY_TIMEOUT, query(*server, &question)).await;
-        match asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-            Ok(answer) => return Ok(answer),
-            Err(error) => failed = error,
+impl Settings {
+    /// Blocks. Each lookup reads the settings again, so that a change needs no restart.
+    fn read() -> Settings {
+        let mut settings = Settings::default();
+        if let Ok((config, options)) = read_system_conf() {
+            (settings.domain, settings.search, settings.servers) = config.into_parts();
+            settings.options = options;
         }
-    }
-    Err(failed)
-}
-
-fn in_hosts(text: &str, address: IpAddr) -> Vec<String> {
-    let lines = text.lines().filter_map(|line| {
-        let mut words = line.split('#').next()?.split_whitespace();
-        let found = words.next()?.parse::<IpAddr>().ok()?;
-        (found == address).then_some(words)
-    });
-    lines.flatten().map(str::to_string).collect()
-}
-
-fn servers_in(settings: &str) -> impl Iterator<Item = IpAddr> {
-    settings.lines().filter_map(|line| {
-        let mut words = line.split_whitespace();
-        (words.next()? == "nameserver").then(|| words.next()?.parse().ok())?
-    })
-}
-
-async fn query(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
-    let own: IpAddr = match server {
-        SocketAddr::V4(_) => [0; 4].into(),
-        SocketAddr::V6(_) => [0; 16].into(),
-    };
-    // Use a new UDP socket for each query. Connect the socket, so that it receives only this name server's responses.
-    let socket = UdpSocket::bind(SocketAddr::new(own, 0)).await?;
-    socket.connect(server).await?;
-    socket.send(question).await?;
-
-    // Ignore responses to other queries. Otherwise one forged packet could end the lookup.
-    let mut buffer = vec![0; MAX_RESPONSE_BYTES.into()];
-    let mut answer = loop {
-        let length = socket.recv(&mut buffer).await?;
-        if responds_to(&buffer[..length], question) {
-            break buffer[..length].to_vec();
+        if let Ok(given) = std::env::var(SERVERS_VARIABLE) {
+            let addresses = given.split(',').flat_map(|text| text.trim().parse());
+            settings.servers = addresses.map(name_server).collect();
         }
-    };
 
-    if header_buffer::has_flags(&answer, PacketFlag::TRUNCATION).is_ok_and(|is_set| is_set) {
-        answer = query_over_tcp(server, question).await?;
-        if !responds_to(&answer, question) {
-            return Err(invalid());
+        settings.options.use_hosts_file = ResolveHosts::Never;
+        // As in Go, accept large responses over UDP.
+        settings.options.edns0 = true;
+        // hickory sends each query three times within one attempt. Further attempts would only delay the next server.
+        settings.options.attempts = 0;
+        settings
+    }
+
+    async fn lookup_srv(&self, service: &str) -> io::Result<Vec<SrvRecord>> {
+        let invalid = |_| io::Error::new(io::ErrorKind::InvalidInput, "invalid host name");
+        let name = Name::from_str_relaxed(service).map_err(invalid)?;
+
+        let ask = |server| {
+            let config =
+                ResolverConfig::from_parts(self.domain.clone(), self.search.clone(), vec![server]);
+            let builder = Resolver::builder_with_config(config, TokioRuntimeProvider::default());
+            let resolver = builder.with_options(self.options.clone()).build();
+            let name = name.clone();
+            async move { Ok(resolver?.srv_lookup(name).await?.answers().to_vec()) }
+        };
+        srv_records(&self.ask_in_order(ask).await?)
+    }
+
+    /// Does not use hickory's `Resolver`, which would call each loopback address `localhost`. Go asks the name server.
+    async fn lookup_ptr(&self, query: Query) -> io::Result<Vec<String>> {
+        let ask = |server| {
+            let (options, query) = (self.options.clone(), query.clone());
+            async move {
+                let context = Arc::new(PoolContext::new(options, TlsConfig::new()?));
+                let runtime = TokioRuntimeProvider::default();
+                let pool = NameServerPool::from_config([server], context, runtime);
+
+                let responses = pool.lookup(query, DnsRequestOptions::default());
+                let response = tokio::time::timeout(REVERSE_TIMEOUT, responses.first_answer()).await;
+                Ok(response.map_err(|_| NetError::Timeout)??.answers.clone())
+            }
+        };
+        Ok(ptr_names(&self.ask_in_order(ask).await?))
+    }
+
+    /// Returns the records of the first name server that answers. "The name does not exist" is an answer too.
+    ///
+    /// hickory would ask two servers at once, and give up when one refuses. But the first server may be the only one that
+    /// knows a private domain, so the order matters, as it does in Go.
+    async fn ask_in_order<F: Future<Output = Result<Vec<Record>, NetError>>>(
+        &self,
+        ask: impl Fn(NameServerConfig) -> F,
+    ) -> io::Result<Vec<Record>> {
+        let mut failure = io::Error::new(io::ErrorKind::NotFound, "no name server is known");
+        for server in self.servers.iter().take(MAX_SERVERS) {
+            failure = match ask(server.clone()).await {
+                Ok(records) => return Ok(records),
+                Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
+                Err(error) => io::Error::other(format!("name server {}: {error}", server.ip)),
+            };
         }
-    }
-
-    match Packet::parse(&answer).map_err(|_| invalid())?.rcode() {
-        // "The name does not exist" is an answer too.
-        RCODE::NoError | RCODE::NameError => Ok(answer),
-        code => Err(io::Error::other(format!(
-            "name server {server} failed with response code {}",
-            u16::from(code)
-        ))),
+        Err(failure)
     }
 }
 
-/// Returns true if `answer` is a response with the ID and the question of `query`.
-fn responds_to(answer: &[u8], query: &[u8]) -> bool {
-    // A truncated response can end within a record. So parse it as if it had no records.
-    let mut head = answer.to_vec();
-    head.get_mut(RECORD_COUNTS).unwrap_or_default().fill(0);
-    let (Ok(answer), Ok(query)) = (Packet::parse(&head), Packet::parse(query)) else {
-        return false;
-    };
-
-    let ([repeated], [asked]) = (&answer.questions[..], &query.questions[..]) else {
-        return false;
-    };
-    answer.has_flags(PacketFlag::RESPONSE)
-        && answer.id() == query.id()
-        && repeated.qname == asked.qname
-        && repeated.qtype == asked.qtype
-        && repeated.qclass == asked.qclass
-}
-
-fn invalid() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "invalid DNS response")
-}
-
-async fn query_over_tcp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect(server).await?;
-    let length = (question.len() as u16).to_be_bytes();
-    stream.write_all(&[&length, question].concat()).await?;
-
-    let mut answer = vec![0; stream.read_u16().await?.into()];
-    stream.read_exact(&mut answer).await?;
-    Ok(answer)
-}
-
-/// The name to query for a reverse lookup.
-fn reverse(address: IpAddr) -> String {
-    match address {
-        IpAddr::V4(address) => {
-            let [a, b, c, d] = address.octets();
-            format!("{d}.{c}.{b}.{a}.in-addr.arpa")
-        }
-        IpAddr::V6(address) => {
-            let digits = format!("{:032x}", address.to_bits());
-            let digits: Vec<String> = digits.chars().rev().map(String::from).collect();
-            format!("{}.ip6.arpa", digits.join("."))
-        }
+fn name_server(address: SocketAddr) -> NameServerConfig {
+    let mut server = NameServerConfig::udp_and_tcp(address.ip());
+    for connection in &mut server.connections {
+        connection.port = address.port();
     }
+    server
 }
 
-/// Encodes a query; `None` if the name is invalid.
-fn question(id: u16, name: &str, kind: TYPE) -> Option<Vec<u8>> {
-    // The library would skip an empty label, and so query another name.
-    if name.trim_end_matches('.').split('.').any(str::is_empty) {
-        return None;
-    }
-
-    let name = Name::new(name).ok()?;
-    let mut packet = Packet::new_query(id);
-    packet.set_flags(PacketFlag::RECURSION_DESIRED);
-    packet.questions = vec![Question::new(name, kind.into(), CLASS::IN.into(), false)];
-    *packet.opt_mut() = Some(OPT {
-        udp_packet_size: MAX_RESPONSE_BYTES,
-        opt_codes: Vec::new(),
-        version: 0,
-        flags: 0,
-    });
-    packet.build_bytes_vec().ok()
-}
-
-/// The PTR names and the SRV records of a response.
-#[cfg(feature = "testing")]
-pub fn decode_response(bytes: &[u8]) -> Option<(Vec<String>, Vec<SrvRecord>)> {
-    ptr_names(bytes).zip(srv_records(bytes))
-}
-
-/// As in Go, a name that is no host name is left out, and a malformed one fails the lookup.
-fn ptr_names(bytes: &[u8]) -> Option<Vec<String>> {
-    let records = Packet::parse(bytes).ok()?.answers;
-    let names = records.iter().filter_map(|record| match &record.rdata {
+/// As in Go, a name that is no host name is left out.
+fn ptr_names(records: &[Record]) -> Vec<String> {
+    let names = records.iter().filter_map(|record| match &record.data {
         RData::PTR(name) => host_name(name),
         _ => None,
     });
-    Some(names.collect())
+    names.collect()
 }
 
-/// Returns `None` if any record is malformed. If it were skipped, a new cluster would start without that member.
-fn srv_records(bytes: &[u8]) -> Option<Vec<SrvRecord>> {
+/// Fails if any target is no host name. If it were skipped, a new cluster would start without that member.
+fn srv_records(records: &[Record]) -> io::Result<Vec<SrvRecord>> {
+    let invalid = || io::Error::new(io::ErrorKind::InvalidData, "invalid DNS response");
     let mut found = Vec::new();
-    for record in Packet::parse(bytes).ok()?.answers {
-        match record.rdata {
+    for record in records {
+        match &record.data {
             RData::SRV(service) => found.push(SrvRecord {
                 priority: service.priority,
                 weight: service.weight,
                 port: service.port,
-                target: host_name(&service.target)?,
+                target: host_name(&service.target).ok_or_else(invalid)?,
             }),
-            RData::Empty(TYPE::SRV) => return None,
+            _ if record.record_type() == RecordType::SRV => return Err(invalid()),
             _ => {}
         }
     }
-    Some(found)
+
+    if found.is_empty() {
+        return Err(io::Error::new(io::ErrorKind::NotFound, "no such host"));
+    }
+    Ok(found)
 }
 
 /// Writes a name with a dot after each label. Returns `None` if a label has a byte that no host name has. A dot is such a
 /// byte: it would turn the label into two labels of another name.
-fn host_name(name: &Name<'_>) -> Option<String> {
+fn host_name(name: &Name) -> Option<String> {
     let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
-    let labels = name.as_bytes().map(|label| {
+    let labels = name.iter().map(|label| {
         let is_valid = label.iter().all(is_allowed);
         is_valid.then(|| format!("{}.", String::from_utf8_lossy(label)))
     });
@@ -307,173 +224,201 @@ fn host_name(name: &Name<'_>) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, UdpSocket};
+
     use super::*;
 
-    const PTR: TYPE = TYPE::PTR;
-    const SRV: TYPE = TYPE::SRV;
-    /// The flags of a response, and of a truncated one.
-    const RESPONSE: u16 = 0x8000;
+    /// The flags of a response, and what can be added to them.
+    const RESPONSE: u16 = 0x8180;
     const TRUNCATED: u16 = 0x200;
+    const SERVER_FAILURE: u16 = 2;
+    const NO_SUCH_NAME: u16 = 3;
+    const REFUSED: u16 = 5;
 
-    /// A response to `question` with records of one type. Their data may contain pointers to the queried name.
-    fn answer(question: &[u8], kind: TYPE, contents: &[&[u8]]) -> Vec<u8> {
-        let mut answer = question[..question.len() - 11].to_vec();
-        answer[2..4].copy_from_slice(&RESPONSE.to_be_bytes());
-        (answer[7], answer[11]) = (contents.len() as u8, 0);
+    /// A response to `query` with these flags, and with records of the queried type and these contents.
+    fn respond(query: &[u8], flags: u16, contents: &[&[u8]]) -> Vec<u8> {
+        let name_length = query[12..].iter().position(|byte| *byte == 0);
+        let end = 12 + name_length.expect("a name") + 5;
+        let mut response = query[..end].to_vec();
+        response[2..4].copy_from_slice(&(RESPONSE | flags).to_be_bytes());
+        (response[7], response[11]) = (contents.len() as u8, 0);
+
         for content in contents {
-            // A pointer to the queried name, the type, the class, and a TTL of one hour.
-            answer.extend([192, 12]);
-            answer.extend(u16::from(kind).to_be_bytes());
-            answer.extend([0, 1, 0, 0, 14, 16]);
-            answer.extend((content.len() as u16).to_be_bytes());
-            answer.extend(*content);
+            // A pointer to the queried name, its type and class, and a TTL of one hour.
+            response.extend([192, 12]);
+            response.extend(&query[end - 4..end]);
+            response.extend([0, 0, 14, 16]);
+            response.extend((content.len() as u16).to_be_bytes());
+            response.extend(*content);
         }
-        answer
+        response
     }
 
-    #[test]
-    fn ptr_records_are_decoded() {
-        let asked = question(7, &reverse([10, 0, 0, 1].into()), PTR).expect("a question");
-        let names: [&[u8]; 2] = [b"\x02m1\x04etcd\xc0\x15", b"\x02m2\x04etcd\xc0\x15"];
-        let answer = answer(&asked, PTR, &names);
-        let names = ptr_names(&answer).expect("a good answer");
-        assert_eq!(names, ["m1.etcd.in-addr.arpa.", "m2.etcd.in-addr.arpa."]);
-        for end in 0..answer.len() {
-            assert!(ptr_names(&answer[..end]).is_none(), "{end}");
+    /// The content of an SRV record.
+    fn srv(target: &[u8]) -> Vec<u8> {
+        [b"\0\x0a\0\x05\x09\x4b", target].concat()
+    }
+
+    /// Sends the packets that `answer` returns for each query.
+    fn serve_on(
+        socket: UdpSocket,
+        mut answer: impl FnMut(&[u8]) -> Vec<Vec<u8>> + Send + 'static,
+    ) -> NameServerConfig {
+        let address = socket.local_addr().expect("bound");
+        tokio::spawn(async move {
+            let mut query = [0; 512];
+            while let Ok((length, from)) = socket.recv_from(&mut query).await {
+                for packet in answer(&query[..length]) {
+                    socket.send_to(&packet, from).await.expect("sent");
+                }
+            }
+        });
+        name_server(address)
+    }
+
+    async fn serve(answer: impl FnMut(&[u8]) -> Vec<Vec<u8>> + Send + 'static) -> NameServerConfig {
+        serve_on(
+            UdpSocket::bind("127.0.0.1:0").await.expect("a port"),
+            answer,
+        )
+    }
+
+    async fn serve_target(target: &'static [u8]) -> NameServerConfig {
+        serve(move |query| vec![respond(query, 0, &[&srv(target)])]).await
+    }
+
+    fn settings(servers: &[NameServerConfig]) -> Settings {
+        Settings {
+            servers: servers.to_vec(),
+            ..Settings::default()
         }
-        let circle = [&asked[..12], &[192, 12]].concat();
-        assert!(ptr_names(&circle).is_none());
     }
 
-    #[test]
-    fn reverse_lookup_leaves_out_what_is_no_host_name() {
-        let asked = question(7, "1.0.0.10.in-addr.arpa", PTR).expect("a question");
-        let answer = answer(&asked, PTR, &[b"\x04caf\xe9\0", b"\x03a b\0", b"\x02m1\0"]);
-        assert_eq!(ptr_names(&answer), Some(vec!["m1.".to_string()]));
+    async fn first_target(settings: Settings) -> io::Result<String> {
+        Ok(settings.lookup_srv("_e._tcp.x").await?.remove(0).target)
     }
 
-    #[test]
-    fn one_invalid_name_fails_the_whole_lookup() {
-        let asked = question(7, "_e._tcp.x", SRV).expect("a question");
-        let count = |target: &[u8]| {
-            let numbers = b"\0\x0a\0\x05\x09\x4b";
-            let records = [b"\x02m1\0", target].map(|name| [numbers, name].concat());
-            let answer = answer(&asked, SRV, &[&records[0], &records[1]]);
-            srv_records(&answer).map(|records| records.len())
+    fn loopback_query() -> Query {
+        Query::query(IpAddr::from([127, 0, 0, 2]).into(), RecordType::PTR)
+    }
+
+    #[tokio::test]
+    async fn reverse_lookup_leaves_out_what_is_no_host_name() {
+        let names: [&[u8]; 3] = [b"\x04caf\xe9\0", b"\x03a b\0", b"\x02m1\x04etcd\0"];
+        let server = serve(move |query| vec![respond(query, 0, &names)]).await;
+        let found = settings(&[server]).lookup_ptr(loopback_query()).await;
+        assert_eq!(found.expect("an answer"), ["m1.etcd."]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reverse_lookup_ends_at_its_deadline() {
+        let silent = serve(|_| Vec::new()).await;
+        let start = tokio::time::Instant::now();
+        let found = settings(&[silent]).lookup_ptr(loopback_query()).await;
+        assert!(found.is_err());
+        assert_eq!(start.elapsed().as_secs(), REVERSE_TIMEOUT.as_secs());
+    }
+
+    #[tokio::test]
+    async fn one_invalid_name_fails_the_whole_lookup() {
+        let count = async |target: Vec<u8>| {
+            let records = [srv(b"\x02m1\0"), srv(&target)];
+            let server = serve(move |query| vec![respond(query, 0, &[&records[0], &records[1]])]);
+            let found = settings(&[server.await]).lookup_srv("_e._tcp.x").await;
+            found.ok().map(|records| records.len())
         };
         let label = |length: u8| [vec![length], vec![b'a'; length.into()]].concat();
         let long = |last| [label(63).repeat(3), label(last), vec![0]].concat();
 
-        assert_eq!(count(&long(61)), Some(2), "255 bytes");
-        assert_eq!(count(&long(62)), None, "256 bytes");
-        assert_eq!(count(b"\x02m.\x07example\0"), None);
-        assert_eq!(count(b"\x02m2\xc0\xff"), None);
-    }
-
-    /// Answers one query without records, and with these flags.
-    async fn answer_with_flags(server: &UdpSocket, flags: u16) {
-        let mut asked = [0; 512];
-        let (length, from) = server.recv_from(&mut asked).await.expect("a question");
-        let mut answer = answer(&asked[..length], SRV, &[]);
-        answer[2..4].copy_from_slice(&(RESPONSE | flags).to_be_bytes());
-        server.send_to(&answer, from).await.expect("sent");
+        assert_eq!(count(long(61)).await, Some(2), "255 bytes");
+        assert_eq!(count(long(62)).await, None, "256 bytes");
+        assert_eq!(count(b"\x02m.\x07example\0".into()).await, None);
+        assert_eq!(count(b"\x02m2\xc0\xff".into()).await, None);
     }
 
     #[tokio::test]
-    async fn failed_server_is_skipped_and_truncated_response_is_fetched_over_tcp() {
-        let failing = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+    async fn short_name_is_completed_from_the_search_list() {
+        let server = serve(|query| {
+            if query[12..].starts_with(b"\x02_e\x04_tcp\x01x\x03svc\x05local\0") {
+                vec![respond(query, 0, &[&srv(b"\x02m1\0")])]
+            } else {
+                vec![respond(query, NO_SUCH_NAME, &[])]
+            }
+        });
+        let mut settings = settings(&[server.await]);
+        let search = ["default.svc.local.", "svc.local."].map(Name::from_ascii);
+        settings.search = search.into_iter().flatten().collect();
+        assert_eq!(first_target(settings).await.expect("an answer"), "m1.");
+    }
+
+    #[tokio::test]
+    async fn lost_query_is_sent_again() {
+        let mut is_first = true;
+        let server = serve(move |query| {
+            let is_lost = std::mem::take(&mut is_first);
+            Vec::from_iter((!is_lost).then(|| respond(query, 0, &[&srv(b"\x02m1\0")])))
+        });
+        let mut settings = settings(&[server.await]);
+        settings.options.attempts = 0;
+        assert_eq!(first_target(settings).await.expect("an answer"), "m1.");
+    }
+
+    #[tokio::test]
+    async fn srv_records_come_from_the_first_server_that_answers() {
+        let first = serve_target(b"\x05first\0").await;
+        let second = serve_target(b"\x06second\0").await;
+        for code in [SERVER_FAILURE, REFUSED] {
+            let failing = serve(move |query| vec![respond(query, code, &[])]).await;
+            let found = first_target(settings(&[failing, first.clone(), second.clone()])).await;
+            assert_eq!(found.expect("an answer"), "first.");
+        }
+
+        let denying = serve(|query| vec![respond(query, NO_SUCH_NAME, &[])]).await;
+        let found = first_target(settings(&[denying, first])).await;
+        assert_eq!(found.expect_err("no records").to_string(), "no such host");
+    }
+
+    #[tokio::test]
+    async fn truncated_response_is_fetched_over_tcp() {
         let (udp, tcp) = loop {
-            let tcp = tokio::net::TcpListener::bind("127.0.0.1:0")
-                .await
-                .expect("a port");
+            let tcp = TcpListener::bind("127.0.0.1:0").await.expect("a port");
             if let Ok(udp) = UdpSocket::bind(tcp.local_addr().expect("bound")).await {
                 break (udp, tcp);
             }
         };
-        let addresses = [&failing, &udp].map(|socket| socket.local_addr().expect("bound"));
+        let server = serve_on(udp, |query| vec![respond(query, TRUNCATED, &[])]);
         tokio::spawn(async move {
-            const SERVER_FAILURE: u16 = 2;
-            answer_with_flags(&failing, SERVER_FAILURE).await;
-            answer_with_flags(&udp, TRUNCATED).await;
             let (mut stream, _) = tcp.accept().await?;
-            let mut asked = vec![0; stream.read_u16().await?.into()];
-            stream.read_exact(&mut asked).await?;
-            let answer = answer(&asked, SRV, &[b"\0\x0a\0\x05\x09\x4b\x02m1\xc0\x0c"]);
-            stream.write_u16(answer.len() as u16).await?;
-            stream.write_all(&answer).await
-        });
-        let records = srv_records_from(&addresses, "_e._tcp.x").await;
-        assert_eq!(records.expect("an answer")[0].target, "m1._e._tcp.x.");
-    }
+            let mut query = vec![0; stream.read_u16().await?.into()];
+            stream.read_exact(&mut query).await?;
 
-    #[tokio::test]
-    async fn srv_records_come_from_the_first_server_that_responds() {
-        let server = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
-        let gone = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
-        let addresses = [&gone, &server].map(|socket| socket.local_addr().expect("bound"));
-        drop(gone);
-        let serve = async {
-            let mut asked = [0; 512];
-            let (length, from) = server.recv_from(&mut asked).await.expect("a question");
-            let records: [&[u8]; 2] = [
-                b"\0\x0a\0\x05\x09\x4b\x02m1\xc0\x0c",
-                b"\0\x14\0\x05\x09\x4c\x02m2\xc0\x0c",
-            ];
-            let answer = answer(&asked[..length], SRV, &records);
-            server.send_to(&answer, from).await.expect("sent");
-        };
-        let (records, ()) = tokio::join!(srv_records_from(&addresses, "_e._tcp.x"), serve);
-        let records = records.expect("an answer");
-        let shown: Vec<String> = records
-            .iter()
-            .map(|record| {
-                format!(
-                    "{} {} {}:{}",
-                    record.priority, record.weight, record.target, record.port
-                )
-            })
-            .collect();
-        assert_eq!(
-            shown,
-            ["10 5 m1._e._tcp.x.:2379", "20 5 m2._e._tcp.x.:2380"]
-        );
+            let response = respond(&query, 0, &[&srv(b"\x02m1\xc0\x0c")]);
+            stream.write_u16(response.len() as u16).await?;
+            stream.write_all(&response).await
+        });
+
+        let found = first_target(settings(&[server])).await;
+        assert_eq!(found.expect("an answer"), "m1._e._tcp.x.");
     }
 
     #[tokio::test]
     async fn response_to_another_query_is_ignored() {
-        let server = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
-        let addresses = [server.local_addr().expect("bound")];
-        let serve = async {
-            let mut asked = [0; 512];
-            let (_, from) = server.recv_from(&mut asked).await.expect("a question");
-            let id = u16::from_be_bytes([asked[0], asked[1]]);
-            let respond = |id, name, kind, target: &[u8]| {
-                let record = [b"\0\x0a\0\x05\x09\x4b", target].concat();
-                answer(&question(id, name, kind).expect("a name"), SRV, &[&record])
+        let server = serve(|query| {
+            let altered = |at: usize| {
+                let mut other = query.to_vec();
+                other[at] ^= 1;
+                respond(&other, 0, &[&srv(b"\x05wrong\0")])
             };
-
-            let packets = [
-                respond(id ^ 1, "_e._tcp.x", SRV, b"\x02id\0"),
-                respond(id, "_e._tcp.y", SRV, b"\x04name\0"),
-                respond(id, "_e._tcp.x", PTR, b"\x04type\0"),
-                question(id, "_e._tcp.x", SRV).expect("a name"),
-                // Names match in any case.
-                respond(id, "_E._tcp.X", SRV, b"\x05right\0"),
-            ];
-            for packet in packets {
-                server.send_to(&packet, from).await.expect("sent");
-            }
-        };
-
-        let (records, ()) = tokio::join!(srv_records_from(&addresses, "_e._tcp.x"), serve);
-        assert_eq!(records.expect("an answer")[0].target, "right.");
-    }
-
-    #[test]
-    fn response_that_ends_within_a_record_still_matches_its_query() {
-        let asked = question(7, "_e._tcp.x", SRV).expect("a question");
-        let answer = answer(&asked, SRV, &[b"\0\x0a\0\x05\x09\x4b\x02m1\0"]);
-        assert!(responds_to(&answer[..answer.len() - 3], &asked));
+            // Another ID, and another name.
+            vec![
+                altered(1),
+                altered(14),
+                respond(query, 0, &[&srv(b"\x05right\0")]),
+            ]
+        });
+        let found = first_target(settings(&[server.await])).await;
+        assert_eq!(found.expect("an answer"), "right.");
     }
 
     #[test]
@@ -497,16 +442,5 @@ mod tests {
             in_order(&mut records, &mut |limit| drawn.min(limit));
             assert_eq!(records.map(|record| record.port), ports, "{drawn}");
         }
-    }
-
-    #[test]
-    fn hosts_and_name_servers_are_found_in_their_files() {
-        let hosts = "127.0.0.1 localhost\n10.0.0.1\tm1 m1.etcd # us\n#10.0.0.1 old\n";
-        assert_eq!(in_hosts(hosts, [10, 0, 0, 1].into()), ["m1", "m1.etcd"]);
-        let settings = "search a\nnameserver 10.0.0.2\nnameserver x\nnameserver ::1\n";
-        let found: Vec<String> = servers_in(settings)
-            .map(|address| address.to_string())
-            .collect();
-        assert_eq!(found, ["10.0.0.2", "::1"]);
     }
 }
