@@ -191,7 +191,7 @@ pub(crate) fn hex_escapes(bytes: &[u8]) -> String {
 }
 
 fn yaml(json: &impl Serialize) -> String {
-    serde_yaml_ng::to_string(json).unwrap_or_default()
+    yaml_serde::to_string(json).unwrap_or_default()
 }
 
 /// On a terminal, a binary key or value of up to this many bytes is printed with escapes. A longer one is replaced by a

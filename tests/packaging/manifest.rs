@@ -15,7 +15,7 @@ const MANIFEST: &str = include_str!("../../packaging/statefulset.yaml");
 const FIELDS: &str = include_str!("kubernetes.txt");
 
 fn documents() -> Vec<Value> {
-    let documents = serde_yaml_ng::Deserializer::from_str(MANIFEST);
+    let documents = yaml_serde::Deserializer::from_str(MANIFEST);
     let documents = documents.map(|document| Value::deserialize(document).expect("YAML"));
     documents.collect()
 }
@@ -65,7 +65,7 @@ fn manifest_uses_only_existing_server_flags() {
         .find_map(|document| document["data"].as_object());
     for file in files.expect("a ConfigMap").values() {
         let settings: BTreeMap<String, Value> =
-            serde_yaml_ng::from_str(file.as_str().expect("text")).expect("YAML");
+            yaml_serde::from_str(file.as_str().expect("text")).expect("YAML");
         assert!(settings.len() > 5, "{settings:?}");
         for name in settings.keys() {
             let flag = format!("--{name}");

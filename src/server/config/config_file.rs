@@ -136,7 +136,7 @@ fn merge(value: &mut Json) {
 }
 
 fn read(text: &str) -> Result<FlagValues, Reason> {
-    let mut document: Json = serde_yaml_ng::from_str(text)
+    let mut document: Json = yaml_serde::from_str(text)
         .map_err(|error| format!("error converting YAML to JSON: {}", complaint(&error)))?;
     merge(&mut document);
     // Like etcd, report the first wrong key in alphabetical order.
@@ -382,7 +382,7 @@ fn mismatch(value: &Json, wanted: &str, field: &str) -> String {
 }
 
 /// Formats a parse error like Go's YAML library, with its line numbering.
-fn complaint(error: &serde_yaml_ng::Error) -> String {
+fn complaint(error: &yaml_serde::Error) -> String {
     let text = error.to_string();
     let (problem, context) = text.split_once(", ").unwrap_or((&text, ""));
     let line = |part: &str| -> Option<usize> {

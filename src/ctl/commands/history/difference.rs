@@ -123,7 +123,7 @@ fn decoded(value: &[u8]) -> Option<String> {
     let mut text = io::Cursor::new(&mut buffer[..]);
     match kv_decode::decode(value)? {
         Value::String(text) => return Some(text),
-        json if kv_decode::is_object(value) => serde_yaml_ng::to_writer(&mut text, &json).ok()?,
+        json if kv_decode::is_object(value) => yaml_serde::to_writer(&mut text, &json).ok()?,
         json => serde_json::to_writer_pretty(&mut text, &json).ok()?,
     }
     let length = text.position() as usize;
