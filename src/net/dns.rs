@@ -144,7 +144,8 @@ impl Settings {
                 let pool = NameServerPool::from_config([server], context, runtime);
 
                 let responses = pool.lookup(query, DnsRequestOptions::default());
-                let response = tokio::time::timeout(REVERSE_TIMEOUT, responses.first_answer()).await;
+                let response =
+                    tokio::time::timeout(REVERSE_TIMEOUT, responses.first_answer()).await;
                 Ok(response.map_err(|_| NetError::Timeout)??.answers.clone())
             }
         };

@@ -89,7 +89,6 @@ struct MemberList {
     cluster_id: u64,
     rows: Vec<Row>,
     removed: Vec<u64>,
-    never_started: Vec<u64>,
     ancestors: Vec<u64>,
     has_leader: bool,
     is_forced: bool,
@@ -176,7 +175,6 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: &Url, own_urls: &[Url]) -
         ancestors: list.ancestors,
         members: members.collect(),
         removed: list.removed,
-        never_started: list.never_started,
         has_leader: list.has_leader,
         is_forced: list.is_forced,
     }])
@@ -323,7 +321,6 @@ fn read_members(page: &Page) -> Option<MemberList> {
         cluster_id: peer_dialer::read_id(&page.headers, peer_dialer::CLUSTER_ID)?,
         rows: serde_json::from_slice(&page.body).ok()?,
         removed: ids(peer_dialer::REMOVED),
-        never_started: ids(peer_dialer::NEVER_STARTED),
         ancestors: ids(peer_dialer::ANCESTORS),
         has_leader: is_set(peer_dialer::LEADER),
         is_forced: is_set(peer_dialer::FORCED),

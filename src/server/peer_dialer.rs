@@ -30,8 +30,6 @@ pub(crate) const TO: HeaderName = HeaderName::from_static("x-raft-to");
 pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 /// In the response of `/members`: the IDs of the removed members, separated by commas.
 pub(crate) const REMOVED: HeaderName = HeaderName::from_static("x-kv-removed");
-/// In the same response: those of them that have never started in this cluster.
-pub(crate) const NEVER_STARTED: HeaderName = HeaderName::from_static("x-kv-never-started");
 /// In the same response: the number that distinguishes clusters with one ID.
 pub(crate) const INCARNATION: HeaderName = HeaderName::from_static("x-kv-incarnation");
 /// In the same response: the incarnations from which the cluster descends, separated by commas.

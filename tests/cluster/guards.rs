@@ -11,7 +11,6 @@ use kv_api::etcdserverpb::{StatusRequest, WatchCreateRequest};
 use tokio_stream::StreamExt;
 
 use super::join::{set_join, with_one_configuration};
-use crate::harness::client::TIMEOUT;
 use crate::harness::cluster::{added, count, put, restore, same_everywhere, save};
 use crate::harness::files::corrupt_files;
 use crate::harness::shell::{run, text};
@@ -261,7 +260,7 @@ async fn old_copy_with_a_learner_of_its_own_keeps_its_writes_and_both_sides_repo
 
 #[tokio::test]
 #[ignore = "full set: slow"]
-async fn old_copy_that_has_served_alone_stops_and_keeps_its_writes() {
+async fn old_copy_reports_a_call_stops_for_its_flags_and_keeps_its_writes() {
     let dir = TempDir::new("old-copy");
     let mut servers = with_one_configuration(&dir, 3);
     let data = servers[0].data_dir();
@@ -286,8 +285,10 @@ async fn old_copy_that_has_served_alone_stops_and_keeps_its_writes() {
     servers[0].restart();
     put(&servers[0], "only here").await.expect("a put");
     servers[1..].iter_mut().for_each(Server::spawn);
-    assert!(!servers[0].wait_exit(TIMEOUT).success());
+    reports_other_cluster(&servers[0]).await;
+    assert_eq!(count(&servers[0]).await.expect("a count"), 1);
 
+    servers[0].kill();
     let other = servers[1].peer_url();
     set_join(&mut servers[0], &other);
     servers[0].assert_refuses("while the others were unreachable");

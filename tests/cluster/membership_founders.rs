@@ -122,7 +122,7 @@ async fn first_member_of_a_restored_cluster_rejoins() {
 
 #[tokio::test]
 #[ignore = "full set: slow"]
-async fn first_member_that_founded_again_stops_although_the_other_has_no_quorum() {
+async fn empty_first_member_stops_although_the_other_has_no_quorum() {
     let dir = TempDir::new("first-of-two");
     let mut servers = first_member(&dir).await;
     servers.push(added(&dir, &servers, &[]).await);
@@ -130,12 +130,16 @@ async fn first_member_that_founded_again_stops_although_the_other_has_no_quorum(
     assert_stops_when_the_others_return(&mut servers).await;
 }
 
-/// Starts the first member without its data, writes the key `stray`, and then starts the others.
-async fn assert_stops_when_the_others_return(servers: &mut [Server]) {
+/// Starts the first member without its data, while the others are down.
+fn found_again(servers: &mut [Server]) {
     servers.iter_mut().for_each(Server::kill);
     wipe(&mut servers[0]);
     servers[0].restart();
-    put(&servers[0], "stray").await.expect("it knows no others");
+}
+
+async fn assert_stops_when_the_others_return(servers: &mut [Server]) {
+    found_again(servers);
+    assert_eq!(keys(&servers[0]).await.len(), 0);
     servers[1..].iter_mut().for_each(Server::spawn);
     assert_exits_with(&mut servers[0], "while the others were unreachable");
 }
@@ -147,7 +151,7 @@ fn assert_exits_with(server: &mut Server, text: &str) {
 
 #[tokio::test]
 #[ignore = "full set: slow"]
-async fn first_member_that_founded_a_second_cluster_stops_when_the_others_return() {
+async fn empty_first_member_stops_when_the_others_return() {
     let dir = TempDir::new("first-alone");
     let mut servers = first_member(&dir).await;
     grow_to_three(&dir, &mut servers).await;
@@ -162,15 +166,35 @@ async fn first_member_that_founded_a_second_cluster_stops_when_the_others_return
     servers[0].spawn();
     assert_exits_with(&mut servers[0], "while the others were unreachable");
 
-    // The log describes both ways to continue.
-    servers[0].add_flag("--force-new-cluster".into());
-    servers[0].restart();
-    assert_eq!(keys(&servers[0]).await, BTreeSet::from([b"stray".into()]));
+    // The log describes how to continue.
     wipe(&mut servers[0]);
     let all = initial_cluster(&servers);
-    servers[0].add_flag("--force-new-cluster=false".into());
     servers[0].add_flag(all);
     servers.iter_mut().for_each(Server::spawn);
+    assert_eq!(keys(&servers[0]).await, BTreeSet::from([b"old".into()]));
+}
+
+#[tokio::test]
+#[ignore = "full set: slow"]
+async fn first_member_that_founded_again_keeps_its_writes_and_both_sides_report() {
+    let dir = TempDir::new("first-written");
+    let mut servers = first_member(&dir).await;
+    grow_to_three(&dir, &mut servers).await;
+    found_again(&mut servers);
+    put(&servers[0], "stray").await.expect("it knows no others");
+
+    servers[1..].iter_mut().for_each(Server::spawn);
+    for server in &servers {
+        server.logged("another cluster runs beside this one").await;
+    }
+    assert_eq!(keys(&servers[0]).await, BTreeSet::from([b"stray".into()]));
+    assert_eq!(keys(&servers[1]).await, BTreeSet::from([b"old".into()]));
+
+    // The guide describes how to give up those writes.
+    wipe(&mut servers[0]);
+    let all = initial_cluster(&servers);
+    servers[0].add_flag(all);
+    servers[0].spawn();
     assert_eq!(keys(&servers[0]).await, BTreeSet::from([b"old".into()]));
 }
 

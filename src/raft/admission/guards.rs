@@ -13,12 +13,39 @@ use kv_base::{Fault, RECOVER_LOSS, reason};
 
 use super::Roster;
 use super::decide::describe;
-use super::judge::{Source, Standing};
+use super::judge::{Proof, Source, Standing};
 use super::newcomer::MIN_PAUSE;
 use crate::log::entry::Peer;
 use crate::node::Node;
 use crate::peers::link::{Answer, Ask, request_member};
 use crate::peers::wire::{Connect, Lane};
+
+impl Proof {
+    /// Says what this member has found, for the log.
+    pub fn text(self) -> &'static str {
+        match self {
+            Proof::Awaited => {
+                "this member has stored nothing, and that cluster was recovered, and waits for a member at this address"
+            }
+            Proof::Replaced => {
+                "that cluster was recovered from the data of this one, and has removed this member, or waits for a \
+                 successor at this address"
+            }
+            Proof::OldCopy => {
+                "that cluster has the history of this member, and members that were added later. So this member was \
+                 started with an older copy of its data while the others were unreachable"
+            }
+            Proof::FoundedAgain => {
+                "this member has stored nothing, and that cluster has had a member with its ID. It was probably started \
+                 without its data while the others were unreachable"
+            }
+            Proof::ShouldJoin => "that cluster has a leader and several members",
+            Proof::NoNewWrite => {
+                "that cluster has a leader, and this member has accepted no write since it was founded or restored"
+            }
+        }
+    }
+}
 
 impl Standing {
     /// Returns the standing of a running member. It counts as the only voter once it leads.
@@ -31,7 +58,7 @@ impl Standing {
             is_starting: false,
             is_forcing: false,
             is_sole_voter,
-            is_unwritten: machine.is_unused(),
+            is_unwritten: machine.is_empty(),
         }
     }
 
@@ -47,26 +74,28 @@ impl Standing {
     }
 
     /// Returns the error of a member that must not run beside `other`.
-    pub fn second_cluster(&self, other: &Roster, source: Source) -> Fault {
+    pub fn second_cluster(&self, other: &Roster, source: Source, proof: Proof) -> Fault {
         let other = describe(std::slice::from_ref(other));
+        let proof = proof.text();
         let flag = match source {
             _ if self.is_forcing => {
-                return refuse_force(&format!("the other members have a leader ({other})"));
+                return refuse_force(&format!(
+                    "the other members have a leader ({other}: {proof})"
+                ));
             }
             Source::Join => "--join",
             Source::InitialCluster => "--initial-cluster",
             Source::Members | Source::Caller => {
                 return Fault::Diverged(format!(
-                    "the cluster of this member runs without it ({other}): this member was started without its data, or with an \
-                     older copy, while the others were unreachable. Its files are kept, and have the only copy of the writes that \
-                     it has accepted since"
+                    "the cluster of this member runs without it ({other}): {proof}. The files of this member are kept, and \
+                     may have the only copy of some writes"
                 ));
             }
         };
 
         Fault::CannotJoin(reason!(
-            "this member is a cluster of its own, but {flag} leads to another one ({other}). \
-             Its files are kept, and have the only copy of its writes. If the other cluster is unrelated, remove its \
+            "this member is a cluster of its own, but {flag} leads to another one ({other}): {proof}. \
+             The files of this member are kept, and have the only copy of its writes. If the other cluster is unrelated, remove its \
              address from {flag}. If it has the right data, move this member's data directory aside, and start it again: \
              that needs --join, or this member's address in that cluster. In any other case, stop all members, add \
              --recover once to the command of the one with the right data, and do what it prints. {RECOVER_LOSS}"

@@ -11,7 +11,7 @@ use kv_api::kvpb::{Membership, membership};
 use kv_base::tables::Batch;
 use kv_state::cluster::{Cluster, cluster_id, member_id, restored_cluster_id};
 
-use super::{OwnFlags, Roster, Ruling, Source, Standing};
+use super::{Roster, Ruling, Source, Standing};
 use crate::identity::Identity;
 
 /// Each further step takes about 30 times as long.
@@ -56,8 +56,6 @@ struct Data {
     /// The number of the data with which the last founding, recovery or restore began.
     origin: usize,
     is_recovered: bool,
-    /// True if one member has founded the cluster, and there was no recovery or restore since.
-    has_one_founder: bool,
     members: Vec<Peer>,
     removed: Vec<Peer>,
 
@@ -135,14 +133,12 @@ impl Data {
 
     fn found(&mut self, members: Vec<Peer>) {
         self.cluster_id = cluster_id(&Vec::from_iter(members.iter().map(|peer| peer.id)));
-        self.has_one_founder = members.len() == 1;
         self.begin(2 * self.number());
         self.set_members(members);
     }
 
     fn force(&mut self, machine: usize) {
         self.is_recovered = true;
-        self.has_one_founder = false;
         self.begin(2 * self.number() + 1);
         self.set_members(Vec::from_iter(self.on(machine)));
     }
@@ -157,7 +153,6 @@ impl Data {
         self.is_recovered = false;
 
         self.found(machines.iter().copied().map(founder).collect());
-        self.has_one_founder = false;
         let snapshot = self.descent[self.descent.len() - 2];
         self.cluster_id = restored_cluster_id(&[self.cluster_id], &[snapshot as u64]);
     }
@@ -214,7 +209,7 @@ struct Disk {
     own: Peer,
 }
 
-/// The four cases in which a member with writes stops, by what has really happened.
+/// The three cases in which a member with writes stops at an address that it was given, by what has really happened.
 impl Disk {
     fn is_replaced_by(&self, other: &Data, has_leader: bool) -> bool {
         let descends =
@@ -231,21 +226,6 @@ impl Disk {
         let is_earlier = other.origin == data.origin && other.descent.contains(&data.number());
         let is_new = |new: &Peer| data.members.iter().all(|old| old.id != new.id);
         data.is_alone() && is_earlier && other.members.iter().any(is_new)
-    }
-
-    fn is_founded_again(&self, other: &Data) -> bool {
-        let Peer { id, machine, .. } = self.own;
-        let is_former_self =
-            |peer: &Peer| peer.has_started && (peer.id, peer.machine) == (id, machine);
-        // If the former self had moved to this address, its removal has left no record of that.
-        let was_removed = id == founder(machine).id && other.removed.iter().any(is_former_self);
-        let has_run_there = was_removed || other.members.iter().any(is_former_self);
-        let is_backup = !other.is_recovered && other.descent.contains(&self.data.origin);
-        self.data.has_one_founder
-            && !is_backup
-            && self.data.is_alone()
-            && other.origin != self.data.origin
-            && has_run_there
     }
 
     fn should_join(&self, other: &Disk) -> bool {
@@ -277,16 +257,25 @@ impl Disk {
     }
 
     /// Checks each way in which this member can meet `other`. Returns true if it can stop while it runs.
-    fn meet(&self, other: &Disk, steps: &[Step], seen: &mut [usize; 4]) -> bool {
-        let flags = OwnFlags {
-            urls: urls(self.own.machine),
-            token: TOKEN.into(),
-        };
+    fn meet(&self, other: &Disk, steps: &[Step], seen: &mut [usize; 3]) -> bool {
+        let own_urls = urls(self.own.machine);
         let mut standing = self.standing();
         let mut roster = Roster::of(other.data.cluster_id, &other.data.stored);
 
+        // Whatever was done to a copy of its data, a member keeps serving if it was not given the address of that copy.
+        let machines = (self.own.machine, other.own.machine);
+        for has_leader in [false, true] {
+            roster.has_leader = has_leader;
+            let ruling = standing.judge(&own_urls, &roster, Source::Caller);
+            let is_own = other.data.origin == self.data.origin;
+            assert!(
+                ruling == Ruling::Report || ruling == Ruling::Run && is_own,
+                "after {steps:?}, a call between the machines {machines:?}: {ruling:?}"
+            );
+        }
+
         let meetings = [
-            (false, Source::Caller, false),
+            (false, Source::Members, false),
             (false, Source::Join, true),
             (true, Source::InitialCluster, true),
             (true, Source::Join, false),
@@ -295,21 +284,19 @@ impl Disk {
         for meeting @ (is_starting, source, has_leader) in meetings {
             standing.is_starting = is_starting;
             roster.has_leader = has_leader;
-            let ruling = standing.judge(&flags, &roster, source);
+            let ruling = standing.judge(&own_urls, &roster, source);
 
             let cases = [
                 self.is_replaced_by(&other.data, has_leader),
                 self.is_old_copy_of(&other.data),
-                self.is_founded_again(&other.data),
                 is_starting && source == Source::Join && has_leader && self.should_join(other),
             ];
             let is_right = match ruling {
-                Ruling::Stop | Ruling::Leave => cases.contains(&true),
+                Ruling::Exit(_) => cases.contains(&true),
                 Ruling::Report => !cases.contains(&true),
                 Ruling::Run => !cases.contains(&true) && other.data.origin == self.data.origin,
-                Ruling::Rejoin => false,
             };
-            let (own, other) = (self.own.machine, other.own.machine);
+            let (own, other) = machines;
             assert!(
                 is_right,
                 "after {steps:?}, machine {own} meets {other} with {meeting:?}: {ruling:?}, but {cases:?}"
@@ -324,7 +311,7 @@ impl Disk {
         standing.is_starting = false;
         standing.is_unwritten = true;
         !matches!(
-            standing.judge(&flags, &roster, Source::Join),
+            standing.judge(&own_urls, &roster, Source::Join),
             Ruling::Run | Ruling::Report
         )
     }
@@ -372,8 +359,8 @@ struct Model {
     /// judged only once.
     results: HashMap<(usize, Option<usize>, Step), Rc<Data>>,
     judged: HashSet<[(usize, usize); 2]>,
-    /// How often each of the four cases has applied.
-    seen: [usize; 4],
+    /// How often each of the three cases has applied.
+    seen: [usize; 3],
 }
 
 impl Model {
@@ -456,7 +443,7 @@ impl Model {
 }
 
 #[test]
-fn member_with_writes_stops_in_exactly_four_cases_and_two_sides_never_both_stop() {
+fn member_with_writes_stops_in_three_cases_never_for_a_call_and_never_on_both_sides() {
     let mut model = Model::default();
     // The machines are interchangeable, so the first cluster has the first machines.
     let foundings = GROUPS[..3].iter().map(|group| Step::Found(group));

@@ -1,12 +1,12 @@
 //! May a member with data run beside the cluster that it has found? [`Standing::judge`] answers.
 //!
-//! A guess can stop the side that has the right data. So a member with writes stops only on proof, and reports any other
+//! A guess can stop the side that has the right data. So a member ends only with a [`Proof`], and reports any other
 //! cluster. Nothing here reads a file, a socket or a clock. docs/internals/start.md explains the rules.
 
 use std::sync::Arc;
 
 use kv_api::etcdserverpb::Member;
-use kv_state::cluster::{Cluster, cluster_id, member_id};
+use kv_state::cluster::{Cluster, cluster_id};
 
 use super::Roster;
 use crate::identity::Identity;
@@ -22,14 +22,8 @@ pub struct Standing {
     pub(crate) is_forcing: bool,
     /// True if no other member has a vote.
     pub(crate) is_sole_voter: bool,
-    /// True if no client has ever stored anything, except the user root.
+    /// True if no client has ever stored anything.
     pub(crate) is_unwritten: bool,
-}
-
-/// A member's peer URLs and cluster token, according to its flags.
-pub struct OwnFlags {
-    pub urls: Vec<String>,
-    pub token: String,
 }
 
 /// Where a member has the address of another cluster from.
@@ -48,41 +42,58 @@ pub enum Ruling {
     Run,
     /// This member keeps running, as etcd would, and reports the other cluster.
     Report,
-    /// A recovery has replaced this member. It exits like any removed member, and keeps its files.
-    Leave,
-    /// The same, but this member has no write to lose, and the recovered cluster waits for it.
-    Rejoin,
-    /// This member is a second cluster. It exits, and the operator chooses one of the two.
-    Stop,
+    Exit(Proof),
+}
+
+/// Why a member must not run beside another cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Proof {
+    Awaited,
+    Replaced,
+    OldCopy,
+    FoundedAgain,
+    ShouldJoin,
+    NoNewWrite,
 }
 
 impl Standing {
-    pub fn judge(&self, flags: &OwnFlags, other: &Roster, source: Source) -> Ruling {
-        let id = self.own.member_id;
-        let incarnation = self.cluster.incarnation();
-        let is_own = (other.cluster_id, other.incarnation) == (self.own.cluster_id, incarnation);
-        let is_alone = !self.has_others();
-        let may_refuse = !is_own && self.is_starting && self.sees_working(other);
-
-        // The four cases. A removal by the member's own cluster arrives through the peer protocol instead.
-        let is_removed = other.has_replaced(incarnation, id, &flags.urls);
-        let is_old_copy = is_own && self.is_old_copy_of(other);
-        let is_founded_again =
-            !is_own && self.may_be_founded_after(other) && other.has_had(id, flags);
-        let should_join = may_refuse && source == Source::Join && other.started().count() > 1;
-
-        let has_proof = is_removed || is_old_copy || is_founded_again || should_join;
-        if !is_own && self.can_rejoin(source) && other.awaits(&flags.urls) {
-            Ruling::Rejoin
-        } else if is_alone && (has_proof || may_refuse && self.yields(flags, other)) {
-            Ruling::Stop
-        } else if is_removed {
-            Ruling::Leave
-        } else if is_own && !self.is_split_from(other, source) {
-            Ruling::Run
-        } else {
-            Ruling::Report
+    /// `urls` are the peer URLs in this member's flags.
+    pub fn judge(&self, urls: &[String], other: &Roster, source: Source) -> Ruling {
+        if self.belongs_to(other) && !self.is_split_from(other, source) {
+            return Ruling::Run;
         }
+
+        // A forced backup on a spare machine calls with the same proof as a real recovery. Only an address that this
+        // member was given shows that the operator has chosen that side. So a call cannot end a member with a write.
+        let may_exit = source != Source::Caller || self.is_unwritten && !self.has_others();
+        match self.find_proof(urls, other, source) {
+            Some(proof) if may_exit => Ruling::Exit(proof),
+            _ => Ruling::Report,
+        }
+    }
+
+    /// A removal by the member's own cluster needs no proof here: it arrives through the peer protocol.
+    fn find_proof(&self, urls: &[String], other: &Roster, source: Source) -> Option<Proof> {
+        let is_alone = !self.has_others();
+        let starts_alone = is_alone && self.is_starting && self.sees_working(other);
+
+        if self.belongs_to(other) {
+            (is_alone && self.is_old_copy_of(other)).then_some(Proof::OldCopy)
+        } else if self.is_unwritten && !self.cluster.is_forced() && other.awaits(urls) {
+            Some(Proof::Awaited)
+        } else if other.has_replaced(self.cluster.incarnation(), self.own.member_id, urls) {
+            Some(Proof::Replaced)
+        } else if is_alone && self.is_empty_founder() && other.has_had(self.own.member_id, urls) {
+            Some(Proof::FoundedAgain)
+        } else if starts_alone && source == Source::Join && other.started().count() > 1 {
+            Some(Proof::ShouldJoin)
+        } else {
+            (starts_alone && self.yields(urls, other)).then_some(Proof::NoNewWrite)
+        }
+    }
+
+    fn belongs_to(&self, other: &Roster) -> bool {
+        (other.cluster_id, other.incarnation) == (self.own.cluster_id, self.cluster.incarnation())
     }
 
     /// Returns true if another member votes or has started, and no force is about to remove it.
@@ -121,23 +132,16 @@ impl Standing {
         has_grown && has_additions && has_removals && (other.has_leader || !self.is_forcing)
     }
 
-    /// Returns true if this member has founded its cluster alone and empty, and `other` is no mere backup of it.
-    fn may_be_founded_after(&self, other: &Roster) -> bool {
+    /// Returns true if this member has founded its cluster alone, and has stored nothing since.
+    fn is_empty_founder(&self) -> bool {
         let is_chosen = self.is_forcing || self.cluster.is_forced() || self.cluster.is_imported();
-        let is_backup = !other.is_forced && other.ancestors.contains(&self.cluster.incarnation());
-        self.own.is_sole_founder() && !is_chosen && !is_backup
-    }
-
-    /// An unrelated cluster can wait at this address too, so a call does not take a member from its peers.
-    fn can_rejoin(&self, source: Source) -> bool {
-        let is_free = source != Source::Caller || !self.has_others();
-        self.is_unwritten && is_free && !self.cluster.is_forced()
+        self.is_unwritten && self.own.is_sole_founder() && !is_chosen
     }
 
     /// Returns true if this member is fresh, and gives way to `other`. A backup does not yield to a cluster that was
     /// founded empty without it.
-    fn yields(&self, flags: &OwnFlags, other: &Roster) -> bool {
-        let has_run_there = other.started().any(|member| is_at(member, &flags.urls));
+    fn yields(&self, urls: &[String], other: &Roster) -> bool {
+        let has_run_there = other.started().any(|member| is_at(member, urls));
         let is_restored = |member: &Member| other.cluster_id != cluster_id(&[member.id]);
         let is_restored_alone =
             other.removed.is_empty() && matches!(&other.members[..], [one] if is_restored(one));
@@ -159,15 +163,10 @@ impl Roster {
         descends && (self.removed.contains(&id) || self.awaits(urls))
     }
 
-    /// Returns true if a member with this ID and the address of the `flags` has run here, beside the one that answers.
-    /// The ID alone proves nothing: all servers that have first run without flags have the same one.
-    fn has_had(&self, id: u64, flags: &OwnFlags) -> bool {
-        if self.removed.contains(&id) {
-            // The address of a removed member is not stored, but the ID of a founder is a hash of it.
-            return !self.never_started.contains(&id) && id == member_id(&flags.urls, &flags.token);
-        }
-        let is_former_self = |member: &Member| member.id == id && is_at(member, &flags.urls);
-        self.members.len() > 1 && self.started().any(is_former_self)
+    /// Returns true if this cluster has removed the member `id`, or if it has run at `urls`, beside the one that answers.
+    fn has_had(&self, id: u64, urls: &[String]) -> bool {
+        let is_former_self = |member: &Member| member.id == id && is_at(member, urls);
+        self.removed.contains(&id) || self.members.len() > 1 && self.started().any(is_former_self)
     }
 }
 

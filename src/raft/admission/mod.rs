@@ -31,7 +31,7 @@ use tracing::{info, warn};
 pub(crate) use self::decide::Files;
 use self::decide::{Action, Flags, HAS_DATA, OTHER_TOKEN, Question, combine, decide};
 pub use self::decide::{Mode, Reply};
-pub use self::judge::{OwnFlags, Ruling, Source, Standing};
+pub use self::judge::{Proof, Ruling, Source, Standing};
 pub use self::newcomer::Newcomer;
 use self::newcomer::{LOG_INTERVAL, MAX_PAUSE, MIN_PAUSE, wait_for_disk};
 use self::repair::Repair;
@@ -71,8 +71,6 @@ pub struct Roster {
     pub ancestors: Vec<u64>,
     pub members: Vec<Member>,
     pub removed: Vec<u64>,
-    /// The removed members that have never started in this cluster.
-    pub never_started: Vec<u64>,
     /// True if the responding member knows a leader that is alive.
     pub has_leader: bool,
     /// True if `--force-new-cluster`, `--recover` or `--recover-from` has chosen its data.
@@ -88,7 +86,6 @@ impl Roster {
             ancestors: cluster.ancestors().to_vec(),
             members: cluster.members().cloned().collect(),
             removed: cluster.removed().collect(),
-            never_started: Vec::from_iter(cluster.removed().filter(|id| !cluster.has_started(*id))),
             is_forced: cluster.is_forced(),
             has_leader: false,
         }

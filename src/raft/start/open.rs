@@ -229,7 +229,7 @@ fn standing(
         // As in etcd, the flag has no effect on a member without a log.
         is_forcing: has_log && (options.force_new_cluster || raises_alone),
         is_sole_voter,
-        is_unwritten: is_applied && machine.is_unused(),
+        is_unwritten: is_applied && machine.is_empty(),
     })
 }
 

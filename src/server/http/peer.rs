@@ -129,7 +129,6 @@ fn members(member: &Member) -> Response<Body> {
     };
     let headers = response.headers_mut();
     headers.insert(peer_dialer::REMOVED, list(&roster.removed));
-    headers.insert(peer_dialer::NEVER_STARTED, list(&roster.never_started));
     headers.insert(peer_dialer::ANCESTORS, list(&roster.ancestors));
     write_id(headers, peer_dialer::INCARNATION, cluster.incarnation());
     write_id(headers, peer_dialer::LEADER, member.node.status().leader);

@@ -8,13 +8,12 @@ use futures_util::future::join_all;
 use kv_base::Fault;
 use kv_metrics as metrics;
 use kv_net::Url;
-use kv_raft::admission::{OwnFlags, Reply, Roster, Ruling, Source, Standing};
+use kv_raft::admission::{Proof, Reply, Roster, Ruling, Source, Standing};
 use kv_runtime::signals::ShutdownCause;
 use tracing::{info, warn};
 
 use super::peer_port::Network;
-use super::{log_removal, repair, verifies_peers};
-use crate::config::Config;
+use super::{log_removal, repair};
 use crate::member::Member;
 use crate::member_list::{fetch_roster, texts};
 
@@ -58,13 +57,6 @@ impl Lead {
         let roster = found.pop()?;
         let has_name = |name: &String| roster.members.iter().any(|member| member.name == *name);
         self.name.as_ref().is_none_or(has_name).then_some(roster)
-    }
-}
-
-pub(super) fn own_flags(config: &Config) -> OwnFlags {
-    OwnFlags {
-        urls: texts(&config.advertise_peer),
-        token: config.token.clone(),
     }
 }
 
@@ -112,34 +104,30 @@ fn publish(report: &Report, previous: &Report) {
 
 /// Asks for other clusters once. Returns those to report, or how this member ends.
 pub(super) async fn check(member: &Member) -> ControlFlow<End, Report> {
-    let config = &member.config;
+    let own_urls = texts(&member.config.advertise_peer);
     let found = find(member).await;
     let mut report = Report::new();
 
     // A member may have joined during the requests, or a client may have written.
     let standing = Standing::of(&member.node);
-    // A restricted client could pose as a cluster. A cluster that was founded by accident has no users.
-    let trusts_callers = verifies_peers(config, &member.tls) || !member.data.is_auth_enabled();
-
     for (other, source) in found {
-        let ruling = standing.judge(&own_flags(config), &other, source);
-        let is_trusted = source != Source::Caller || trusts_callers;
-        match ruling {
+        match standing.judge(&own_urls, &other, source) {
             Ruling::Run => {}
-            Ruling::Stop if is_trusted => {
-                return Break(Err(stop(member, &standing, &other, source)));
+            Ruling::Report => drop(report.insert((other.peer_urls(), other.has_leader))),
+            Ruling::Exit(proof) if proof == Proof::Awaited || standing.has_others() => {
+                return Break(Ok(leave(member, &other, proof)));
             }
-            Ruling::Leave | Ruling::Rejoin if is_trusted => {
-                return Break(Ok(leave(member, ruling)));
+            Ruling::Exit(proof) => {
+                let fault = standing.second_cluster(&other, source, proof);
+                return Break(Err(stop(member, fault, source)));
             }
-            _ => drop(report.insert((other.peer_urls(), other.has_leader))),
         }
     }
     Continue(report)
 }
 
-fn stop(member: &Member, standing: &Standing, other: &Roster, source: Source) -> Fault {
-    let fault = standing.second_cluster(other, source);
+/// Ends a lone member that is a second cluster. The operator then chooses one of the two.
+fn stop(member: &Member, fault: Fault, source: Source) -> Fault {
     // A start asks only the addresses in the flags before it serves.
     if matches!(source, Source::Join | Source::InitialCluster) {
         return fault;
@@ -147,11 +135,14 @@ fn stop(member: &Member, standing: &Standing, other: &Roster, source: Source) ->
     repair::of(&member.config).report_divergence(&fault, member.node.clock().wall_ms())
 }
 
-fn leave(member: &Member, ruling: Ruling) -> ShutdownCause {
-    if ruling == Ruling::Rejoin {
+/// Ends a member that a recovery has replaced, like any removed member. One without data joins the recovered cluster.
+fn leave(member: &Member, other: &Roster, proof: Proof) -> ShutdownCause {
+    if proof == Proof::Awaited {
         repair::rejoin_recovered(&member.node);
     }
     warn!(
+        "other-peer-urls" = other.peer_urls(),
+        proof = proof.text(),
         "the cluster was recovered without this member, and continues with the data of another one. The files of this \
          member are kept, and may have the only copy of some writes. To join that cluster, move its data directory aside, \
          and start it as always. After --force-new-cluster without --join, it first needs a `member add`"

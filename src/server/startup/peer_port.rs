@@ -9,7 +9,7 @@ use kv_api::etcdserverpb::Member;
 use kv_base::{Fault, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Bound, Url};
-use kv_raft::admission::{KnownMember, Newcomer, PeerPort, Reply, Ruling, Source, Standing};
+use kv_raft::admission::{KnownMember, Newcomer, PeerPort, Proof, Reply, Ruling, Source, Standing};
 use kv_runtime::blocking::blocking;
 use kv_state::cluster::{Cluster, member_id};
 use kv_storage::disk::RealDisk;
@@ -23,7 +23,7 @@ use crate::member_list::{
     resolve_all, texts,
 };
 use crate::startup::listener::StartupListener;
-use crate::startup::other_clusters::{Lead, own_flags};
+use crate::startup::other_clusters::Lead;
 use crate::startup::tls_move::{self, Step};
 use crate::tls::Tls;
 
@@ -154,10 +154,10 @@ impl<'a> Network<'a> {
         let Some(other) = lead.roster(reply) else {
             return Ok(());
         };
-        match standing.judge(&own_flags(self.config), &other, lead.source) {
-            Ruling::Stop => Err(standing.second_cluster(&other, lead.source)),
+        match standing.judge(&texts(&self.config.advertise_peer), &other, lead.source) {
             // Only a running member can rejoin.
-            _ => Ok(()),
+            Ruling::Run | Ruling::Report | Ruling::Exit(Proof::Awaited) => Ok(()),
+            Ruling::Exit(proof) => Err(standing.second_cluster(&other, lead.source, proof)),
         }
     }
 

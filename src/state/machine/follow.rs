@@ -86,6 +86,11 @@ impl Machine {
             && names.iter().all(|name| name == ROOT)
     }
 
+    /// Returns true if no client has stored anything, not even the user root.
+    pub fn is_empty(&self) -> bool {
+        self.is_unused() && self.auth.users().is_empty() && self.auth.roles().is_empty()
+    }
+
     fn replace_fences(
         &mut self,
         batch: &mut Batch,
