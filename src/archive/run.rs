@@ -184,14 +184,14 @@ impl Archiver {
     async fn check_setup(&self) -> Result<()> {
         let catalog = Catalog::read(&self.archive.bucket).await?;
         // With a wrong key, the retention would delete the chains of the right one.
-        if let Some(chain) = catalog.chains.last()
-            && let Err(error) = self.archive.key(chain)
-        {
-            if chain.manifest.key_id.is_some() {
+        if let Some(chain) = catalog.chains.last() {
+            if let Err(error) = self.archive.key(chain)
+                && chain.manifest.key_id.is_some()
+            {
                 return Err(Error::Failed(format!("{error}, or choose a new archive")));
             }
-            // The archive gets its first key, so this chain cannot be continued.
-            self.is_urgent.set(true);
+            // After a change of the key, nothing is archived until the next base is stored.
+            self.is_urgent.set(!self.has_newest_key(chain));
         }
 
         if catalog.chains.is_empty()
@@ -405,12 +405,19 @@ impl Archiver {
         Ok((History { cluster, forks }, None))
     }
 
-    /// Returns the writer that continues `chain`, if it is intact, and the mark of its last revision.
+    /// An older key may have leaked, so it must encrypt nothing more.
+    fn has_newest_key(&self, chain: &Chain) -> bool {
+        chain.manifest.key_id == self.archive.keys.newest().map(|key| key.id())
+    }
+
+    /// Returns the writer that continues `chain`, if that is intact and has the newest key. Also returns the mark of its
+    /// last revision.
     async fn reopen(&self, chain: &Chain) -> Result<(Option<Writer>, Mark)> {
         if let Ok(key) = self.archive.key(chain) {
             match Writer::resume(&self.archive, chain, key).await {
                 Ok((writer, mark)) => {
-                    return Ok((chain.problem().is_none().then_some(writer), mark));
+                    let may_continue = chain.problem().is_none() && self.has_newest_key(chain);
+                    return Ok((may_continue.then_some(writer), mark));
                 }
                 Err(Error::Damaged(_)) => {}
                 Err(error) => return Err(error),

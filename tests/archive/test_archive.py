@@ -411,6 +411,29 @@ class Archive(unittest.TestCase):
                         self.assertEqual(stage.start_archiver(*FAST, *wrong).wait(TIMEOUT), 1)
                     self.assertEqual((stage.log().count("another key"), len(stage.chains())), (2, 1))
 
+    def test_old_key_opens_nothing_after_a_restart_with_a_new_one(self):
+        with staged() as stage:
+            old, both = stage.top / "old", stage.top / "both"
+            old.write_text("1" * 64)
+            both.write_text("2" * 64 + "\n" + "1" * 64)
+            flags = ["--interval=100ms", "--base-pause=1h"]
+            stage.start_cluster()
+            put(stage, b"before", 3)
+            archiver = stage.start_archiver(*flags, f"--key-file={old}")
+            before = stage.wait_for_archive()
+            stop(archiver)
+
+            put(stage, b"meanwhile", 3)
+            stage.start_archiver(*flags, f"--key-file={both}")
+            stage.wait_for_archive()
+            put(stage, b"after", 3)
+            after = stage.wait_for_archive()
+            self.assertEqual([chain["to"]["revision"] for chain in stage.chains()], [before, after])
+            self.assertEqual(len({chain["history"] for chain in stage.chains()}), 1)
+            self.assertRaisesRegex(AssertionError, "another key", stage.restore, f"--key-file={old}")
+            for revision in [before, after]:
+                self.assertEqual(stage.restore(f"--key-file={both}", f"--to={revision}")[1], revision)
+
     def test_compaction_of_unread_revisions_leaves_a_gap(self):
         with staged() as stage:
             stage.start_cluster()
