@@ -9,6 +9,8 @@ use futures_util::FutureExt;
 use kv_api::error::{ApiError, Error, StatusKind, Unlisted};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::*;
+use kv_api::kvpb::FollowRequest;
+use kv_api::kvpb::follow_request::Step;
 use kv_net::Remote;
 use kv_net::rpc::Method;
 use kv_runtime::telemetry::{Spliced, fields};
@@ -218,6 +220,28 @@ fn target(method: Method, message: &[u8]) -> Option<String> {
             let alarm = AlarmRequest::decode(message).ok().filter(|alarm| alarm.action() != AlarmAction::Get)?;
             Some(format!("{} {} member={:x}", alarm.action().as_str_name(), alarm.alarm().as_str_name(), alarm.member_id))
         }
-        _ => None,
+        Method::Follow => {
+            let request = FollowRequest::decode(message).ok()?;
+            let step = match request.step? {
+                Step::Begin(_) => "begin",
+                Step::Users(_) => "users",
+                Step::Open(_) => "open",
+                // These copy keys and leases, many times a second.
+                Step::Changes(_) | Step::Leases(_) => return None,
+            };
+            Some(format!("{step} source={:x}", request.source))
+        }
+
+        // The work of applications.
+        Method::Range | Method::RangeStream | Method::Put | Method::DeleteRange | Method::Txn | Method::Watch
+        | Method::LeaseGrant | Method::LeaseRevoke | Method::LeaseKeepAlive | Method::LeaseTimeToLive | Method::LeaseLeases
+        | Method::Lock | Method::Unlock | Method::Campaign | Method::Proclaim | Method::Leader | Method::Observe
+        | Method::Resign | Method::Origins | Method::RevisionAt => None,
+        // These change nothing.
+        Method::MemberList | Method::Status | Method::Hash | Method::HashKv | Method::AuthStatus | Method::UserGet
+        | Method::UserList | Method::RoleGet | Method::RoleList | Method::HealthCheck | Method::HealthList
+        | Method::HealthWatch => None,
+        // These change no data, user or member.
+        Method::Defragment | Method::MoveLeader | Method::Downgrade => None,
     }
 }

@@ -5,6 +5,8 @@ use std::time::Instant;
 use ::kv_client::{Client, Config};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::*;
+use kv_api::kvpb::FollowRequest;
+use kv_api::kvpb::follow_request::Step;
 use kv_net::rpc::Method;
 use prost::Message;
 use serde_json::Value;
@@ -90,6 +92,18 @@ async fn changes_and_denials_are_logged_with_their_user_and_without_secrets() {
     }
     let is_read = |line: &String| line.starts_with("Authenticate") || line.contains("GET");
     assert!(!lines(server, CHANGE).iter().any(is_read));
+
+    let follow = FollowRequest {
+        source: 0xef,
+        revision: 1,
+        step: Some(Step::Users(Default::default())),
+    };
+    let followed = caller("root").call(Method::Follow, follow.encode_to_vec());
+    assert!(followed.await.is_err());
+    wait_until("the line of a migration", || {
+        let is_logged = |line: &String| line.starts_with("Follow|users source=ef|root|");
+        lines(server, CHANGE).iter().any(is_logged)
+    });
 
     let write = put("app/a", 0, false).encode_to_vec();
     for (method, message) in [
