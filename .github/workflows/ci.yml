@@ -128,7 +128,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: [upstream, applications, kubernetes, migration, lifecycle SCALE=300]
+        suite: [upstream, applications, kubernetes, migration, lifecycle SCALE=300, lifecycle SCALE=100 ONLY=copies]
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-go@v7

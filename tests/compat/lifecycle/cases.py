@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from plans import Plan
+from plans import Plan, generate_copies
 
 
 @dataclass
@@ -129,6 +129,20 @@ FINDINGS = {
     "recovery-with-an-old-list": f"found:123 check:123 remove:3 kill:3 {add(4)} check:124 kill:1 wipe:24 recover:1 start:1 start:24 check:124",
 }
 
+# Nothing on a spare machine stops a cluster that serves.
+BYSTANDERS = {
+    "abandoned-recovery-boots-again": (
+        "found:125 check:12 stop:125 force:5 unforce:5 stop:5 start:12 remove:5 announce:3 start:3 check:123 aside start:5 check:123"
+    ),
+    "forced-backup-with-a-members-flags": f"{THREE}:123 save check:123 aside flags:5/523 restore:5/523 force:5 check:123",
+    "test-cluster-adds-the-address-of-its-source": (
+        "found:1 check:1 save check:1 aside token flags:56 recover-from:5 start:5 start:6 announce-learner:1 check:1 restart:1 check:1"
+    ),
+}
+
+# Random plans of that kind, in which members of production once exited.
+COPY_SEEDS = []
+
 # One plan for each expected difference. It must end worse, with that cause.
 WORSE = {
     "first-start": "found:12 check announce:3 kill:2 start:3 check",
@@ -146,5 +160,6 @@ WORSE = {
     "reported": f"{THREE} save kill:123 restore:123 start:23 check kill:23 force:1 start:23 check",
 }
 
-CASES = [Plan(name, line) for name, line in (MANAGERS | FINDINGS).items()]
+CASES = [Plan(name, line) for name, line in (MANAGERS | FINDINGS | BYSTANDERS).items()]
+CASES += map(generate_copies, COPY_SEEDS)
 CASES += [Plan(name, line, is_correct=False) for name, line in WORSE.items()]

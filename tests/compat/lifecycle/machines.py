@@ -1,4 +1,4 @@
-"""Performs one plan on four machines, and prints what it has observed as JSON: machines.py PLAN PROGRAMS REAL PATIENCE AWAITED
+"""Performs one plan on four machines and two spare ones, and prints what it has observed as JSON: machines.py PLAN PROGRAMS REAL PATIENCE AWAITED
 
 A plan is a line of steps. A step is `action`, `action:MACHINES` or `action:MACHINES/CLUSTER`, such as `restore:1/123`.
 The actions are the methods of `Operator`. Machine N has the address 127.0.0.N, and the data directory dN.
@@ -24,6 +24,9 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "harness"))
 from launcher import launch, member_flags, post, run
 
 MACHINES = "1234"
+
+# Machines for copies of the data. A check does not observe them.
+SPARES = "56"
 
 # Half of the defaults, because a plan mostly waits.
 TIMEOUTS = ["--heartbeat-interval=50", "--election-timeout=500"]
@@ -112,6 +115,8 @@ class Site:
         self.programs, self.real = programs, real
         self.units, self.processes = {}, {}
         self.forced, self.on_real_etcd, self.with_file = set(), set(), set()
+        # The machines that the service manager restarts.
+        self.supervised = MACHINES
 
     def runs(self, machine):
         return machine in self.processes and self.processes[machine].poll() is None
@@ -155,7 +160,7 @@ class Site:
 
     def settle(self, patience):
         """Waits until each started machine serves or keeps exiting, but at most for `patience` seconds."""
-        restarts = dict.fromkeys(self.processes, RESTARTS)
+        restarts = {machine: RESTARTS for machine in self.processes if machine in self.supervised}
         deadline = time.monotonic() + SETTLE + patience
         quiet_since = time.monotonic()
 
@@ -183,9 +188,13 @@ class Operator:
         self.cluster_token = "etcd-cluster"
         # The machine that was last founded, forced or restored. Commands go there.
         self.home = "1"
+        # The machines that can get a command.
+        self.targets = MACHINES
         self.checks, self.failed = [], None
         # The markers that the operator has not given up, and those in the snapshot.
         self.promised, self.saved = [], []
+        # The markers that nothing on a spare machine may take away.
+        self.kept = []
 
     def perform(self, plan):
         """After a failed step, the operator only checks where that has left the cluster."""
@@ -194,7 +203,7 @@ class Operator:
             if self.failed and action != "check":
                 continue
 
-            if getattr(self, action.replace("-", "_"))(*arguments) is False:
+            if getattr(self, action.replace("-", "_"))(*arguments) is False and self.targets == MACHINES:
                 self.failed = step
             elif self.failed:
                 return
@@ -305,9 +314,11 @@ class Operator:
         self._copy(f"d{machine}", f"image{machine}")
         self.start(machine)
 
-    def putback(self, machine):
-        self.kill(machine)
-        return self._copy(f"image{machine}", f"d{machine}")
+    def putback(self, machine, target=None):
+        """Puts the image of a machine back, or onto the `target`."""
+        target = target or machine
+        self.kill(target)
+        return self._copy(f"image{machine}", f"d{target}")
 
     def has_db(self, machine):
         """k0s and Pacemaker's agent test for this file."""
@@ -316,7 +327,7 @@ class Operator:
     # Members
 
     def _endpoint(self, avoid=""):
-        order = without(self.home + without(MACHINES, self.home), avoid)
+        order = without(self.home + without(self.targets, self.home), avoid)
         serving = (machine for machine in order if within(3, lambda: self.site.is_ready(machine)) and self.site.runs(machine))
         return next(serving, self.home)
 
@@ -424,6 +435,17 @@ class Operator:
             if "--initial-cluster-state=existing" in unit and peer_url(recovered) not in unit[0]:
                 self.existing(machine, recovered + machine)
 
+    # Spare machines
+
+    def aside(self):
+        """From here on, commands go only to the spare machines, and may fail. A member that exits is not restarted."""
+        self.targets, self.home, self.site.supervised = SPARES, SPARES[0], ""
+        self.kept = list(self.promised)
+
+    def write(self, machines):
+        for machine in machines:
+            put(machine, "x")
+
     # Observation
 
     def check(self, expected=None):
@@ -449,7 +471,7 @@ class Operator:
             "histories": list(histories.values()),
             "acknowledged": acknowledged,
             "markers": sorted(set().union(*read.values())),
-            "promised": list(self.promised),
+            "promised": self.kept + self.promised,
             "expected": expected,
         })
 

@@ -1,13 +1,14 @@
 """Turns a seed into a plan: the founding of a cluster, and up to three incidents. A check follows each.
 
-The seed's remainder by four selects the kind of plan: see KINDS.
+The seed's remainder by four selects the kind of plan: see KINDS. `generate_copies` draws another kind, in which
+the operator works only on spare machines.
 """
 
 import random
 import re
 from dataclasses import dataclass
 
-from machines import MACHINES, without
+from machines import MACHINES, SPARES, without
 
 # etcd's procedures, the same with one mistake, kv's own ways among etcd's, and etcd's procedures with a second failure.
 KINDS = ["correct", "mistake", "own", "failure"]
@@ -213,3 +214,62 @@ def generate(seed):
         parts.append(f"{steps} {check()}")
 
     return Plan(f"seed-{seed}", " ".join(" ".join(parts).split()), is_correct=kind in ("correct", "own"))
+
+
+def production(rng):
+    """Returns the steps that lead to a cluster in production, and its members."""
+    return rng.choice([
+        ("found:1", "1"),
+        ("found:1", "1"),
+        ("found:123", "123"),
+        ("found:123", "123"),
+        ("found:1 announce:2 start:2 announce:3 start:3", "123"),
+        ("found:123 remove:3 kill:3 announce:4 start:4", "124"),
+        ("found:123 check:123 kill:123 wipe:23 recover:1 start:1 start:23", "123"),
+        ("found:123 check:123 save kill:123 restore:123 start:123", "123"),
+        ("join:123 init:1 start:123", "123"),
+    ])
+
+
+def copy_on_a_spare(rng, members, original):
+    """Returns the steps that start a disk image, a backup or no data on a spare machine. Also returns whether its
+    members can then be changed: an image that was not forced is still a member of production."""
+    spare = SPARES[0]
+    # Its own flags, a member's flags with another address, or all addresses.
+    listed = rng.choice([spare, SPARES] + [members.replace(original, spare)] * 3 + [members + spare] * 2)
+    flags = f"{rng.choice(['token', ''])} flags:{spare}/{listed}"
+
+    start, force, recover = f"start:{spare}", f"force:{spare} unforce:{spare}", f"recover:{spare} start:{spare}"
+    image, backup = f"putback:{original}/{spare}", f"restore:{spare}/{listed}"
+    steps, is_separate = rng.choice([
+        (start, True),
+        (f"{image} {start}", len(members) == 1),
+        (f"{image} {force}", True),
+        (f"{image} {recover}", True),
+        (f"{backup} {start}", True),
+        (f"{backup} {force}", True),
+        (f"{backup} {force}", True),
+        (f"{backup} {recover}", True),
+        (f"recover-from:{spare} {start}", True),
+    ])
+    return f"{flags} {steps}", is_separate
+
+
+def generate_copies(seed):
+    """Production is never touched, except for one restart. It must serve its newest write, whatever a copy does."""
+    rng = random.Random(seed)
+    founded, members = production(rng)
+    original = rng.choice(members)
+    copied, is_separate = copy_on_a_spare(rng, members, original)
+
+    first, second = SPARES
+    uses = [f"write:{first}", f"restart:{first}"]
+    if is_separate:
+        typo = f"{rng.choice(['announce', 'announce-learner'])}:{rng.choice(members)}"
+        uses += [f"announce-learner:{second} start:{second} promote:{second}", typo, typo]
+    used = " ".join(rng.sample(uses, rng.randint(1, 2)))
+
+    check = f"check:{members}"
+    saved = f"keep:{original}" if "putback" in copied else "save"
+    line = f"{founded} {check} {saved} {check} aside {copied} {used} {check} restart:{members} {check}"
+    return Plan(f"copies-{seed}", " ".join(line.split()))

@@ -23,7 +23,7 @@ sys.path.append(str(HERE.parents[1] / "harness"))
 from cases import CASES, DIFFERENCES, REPORTED, WORSE
 from launcher import ISOLATED, run
 from machines import evidence
-from plans import Plan, generate
+from plans import Plan, generate, generate_copies
 
 # Seconds that a check waits for a machine which runs, but does not serve. A short wait keeps the suite quick, and can
 # mistake a slow start for a failure. So a plan that ends worse runs again with the long one, and only that run counts.
@@ -181,7 +181,9 @@ def select(options):
     if options.random:
         first = int(os.environ.get("SEED") or random.randrange(10**9))
         print(f"SEED={first}")
-        return [generate(seed) for seed in range(first, first + options.random)]
+        assert options.only in ([], ["copies"]), "the only other kind of random plan is: copies"
+        draw = generate_copies if options.only else generate
+        return [draw(seed) for seed in range(first, first + options.random)]
 
     plans = [plan for plan in CASES if any(fnmatch.fnmatch(plan.name, pattern) for pattern in options.only or "*")]
     assert plans, f"no case matches {options.only}"
@@ -192,7 +194,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("programs", type=Path, help="a directory with kv under etcd's three names")
     parser.add_argument("real", type=Path, help="a directory with the real etcd, etcdctl and etcdutl")
-    parser.add_argument("only", nargs="*", help="patterns for the names of fixed cases")
+    parser.add_argument("only", nargs="*", help="patterns for the names of fixed cases; with --random, `copies` selects that kind of plan")
     parser.add_argument("--random", type=int, metavar="COUNT", help="run random plans from SEED on, instead of the fixed cases")
     parser.add_argument("--plan", default=os.environ.get("PLAN"), help="run only this line")
     parser.add_argument("--mistake", action="store_true", help="that line may end worse with an expected cause")
