@@ -33,7 +33,7 @@ enum Command {
     /// etcdctl also clears the alarm of a live migration.
     #[command(override_usage = "disarm")]
     Disarm,
-    /// List the raised alarms: NOSPACE for a full quota, CORRUPT for damaged data
+    /// List the raised alarms: NOSPACE for a full quota, CORRUPT for members that differ or a live migration
     #[command(override_usage = "list")]
     List,
 }
