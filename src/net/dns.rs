@@ -290,10 +290,10 @@ mod tests {
     }
 
     fn settings(servers: &[NameServerConfig]) -> Settings {
-        Settings {
-            servers: servers.to_vec(),
-            ..Settings::default()
-        }
+        let mut settings = Settings::default();
+        settings.servers.extend_from_slice(servers);
+        settings.options.attempts = 0;
+        settings
     }
 
     async fn first_target(settings: Settings) -> io::Result<String> {
@@ -323,19 +323,22 @@ mod tests {
 
     #[tokio::test]
     async fn one_invalid_name_fails_the_whole_lookup() {
-        let count = async |target: Vec<u8>| {
+        let count = async |target: Vec<u8>, seconds| {
             let records = [srv(b"\x02m1\0"), srv(&target)];
             let server = serve(move |query| vec![respond(query, 0, &[&records[0], &records[1]])]);
-            let found = settings(&[server.await]).lookup_srv("_e._tcp.x").await;
+            let mut settings = settings(&[server.await]);
+            settings.options.timeout = Duration::from_secs(seconds);
+            let found = settings.lookup_srv("_e._tcp.x").await;
             found.ok().map(|records| records.len())
         };
         let label = |length: u8| [vec![length], vec![b'a'; length.into()]].concat();
         let long = |last| [label(63).repeat(3), label(last), vec![0]].concat();
 
-        assert_eq!(count(long(61)).await, Some(2), "255 bytes");
-        assert_eq!(count(long(62)).await, None, "256 bytes");
-        assert_eq!(count(b"\x02m.\x07example\0".into()).await, None);
-        assert_eq!(count(b"\x02m2\xc0\xff".into()).await, None);
+        assert_eq!(count(long(61), 60).await, Some(2), "255 bytes");
+        assert_eq!(count(b"\x02m.\x07example\0".into(), 60).await, None);
+        // hickory ignores a malformed response, and waits for another.
+        assert_eq!(count(long(62), 1).await, None, "256 bytes");
+        assert_eq!(count(b"\x02m2\xc0\xff".into(), 1).await, None);
     }
 
     #[tokio::test]
@@ -360,9 +363,8 @@ mod tests {
             let is_lost = std::mem::take(&mut is_first);
             Vec::from_iter((!is_lost).then(|| respond(query, 0, &[&srv(b"\x02m1\0")])))
         });
-        let mut settings = settings(&[server.await]);
-        settings.options.attempts = 0;
-        assert_eq!(first_target(settings).await.expect("an answer"), "m1.");
+        let found = first_target(settings(&[server.await])).await;
+        assert_eq!(found.expect("an answer"), "m1.");
     }
 
     #[tokio::test]
