@@ -241,8 +241,8 @@ def errors_page(kv):
 PAGES = {
     "flags.md": (FLAGS, flags_page, "the help of kv server"),
     "commands.md": (COMMANDS, commands_page, "the help of each command"),
-    "metrics.md": (METRICS, metrics_page, "src/metrics/lib.rs and src/archive/metrics.rs"),
-    "errors.md": (ERRORS, errors_page, "src/api/error/catalogue.rs and src/cmdline/advice.rs"),
+    "metrics.md": (METRICS, metrics_page, "src/foundations/metrics/lib.rs and src/programs/archive/metrics.rs"),
+    "errors.md": (ERRORS, errors_page, "src/foundations/api/error/catalogue.rs and src/commands/cmdline/advice.rs"),
 }
 
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::{env, fs};
 
 /// This directory, as seen from the crate `kv-api`.
-const DIRECTORY: &str = "../../proto";
+const DIRECTORY: &str = "../../../proto";
 
 /// The files whose messages are converted to JSON. `etcdctl -w json` decodes their descriptors at each start. A map or
 /// an option in them would add 5 ms, because prost-reflect then also loads protobuf's own descriptors.

@@ -7,11 +7,9 @@ use std::process::ExitCode;
 use kv_cmdline::complete::shells;
 use kv_server::discovery;
 
-mod about;
-mod allocator;
-mod manual;
+use crate::programs::{about, allocator};
+
 mod programs;
-mod reference;
 
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;

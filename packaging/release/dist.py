@@ -77,7 +77,7 @@ def read_binary(path, architecture, title):
 
 def build(options, out):
     version = tomllib.loads(Path("Cargo.toml").read_text())["workspace"]["package"]["version"]
-    etcd_version = re.search(r'const VERSION: &str = "(.*)"', Path("src/api/release.rs").read_text())[1]
+    etcd_version = re.search(r'const VERSION: &str = "(.*)"', Path("src/foundations/api/release.rs").read_text())[1]
     (out / "RELEASE-NOTES.md").write_text(release_notes(version, etcd_version))
     shutil.copy(INSTALLER, out)
     # glibc's license requires that users can link kv again.

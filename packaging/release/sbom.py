@@ -28,7 +28,7 @@ Or build a binary that uses the shared glibc of the system that runs it:
     RUSTFLAGS="-C target-feature=-crt-static" cargo build --release
 """
 # The web console embeds two npm packages. The files with this name record their versions and licenses.
-PREACT = Path("src/console/page/preact")
+PREACT = Path("src/commands/console/page/preact")
 
 
 def cargo(*words):

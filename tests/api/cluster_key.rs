@@ -1,4 +1,4 @@
-//! `kv cert` and `--cluster-key-file`, on real members. The tests with wrong clocks are in `src/net/tls/cluster_key`.
+//! `kv cert` and `--cluster-key-file`, on real members. The tests with wrong clocks are in `src/connections/net/tls/cluster_key`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -10,7 +10,7 @@ use kv_cmdline::{definition, parse};
 use crate::harness::shell::{run, text, without_colours};
 use crate::harness::{TempDir, binary};
 
-const EXAMPLES: &str = include_str!("../../src/cmdline/examples.txt");
+const EXAMPLES: &str = include_str!("../../src/commands/cmdline/examples.txt");
 
 /// The examples that run until they are stopped, each with a command that succeeds once the example works.
 #[rustfmt::skip]
@@ -150,7 +150,7 @@ fn every_help_has_a_tested_example_and_fits_80_columns() {
         let runs_it = |line: &&str| line.replace("kv ctl", "kv").contains(&short);
         assert!(
             examples.iter().any(runs_it),
-            "add an example of `{command}` to src/cmdline/examples.txt"
+            "add an example of `{command}` to src/commands/cmdline/examples.txt"
         );
         for line in examples {
             assert!(

@@ -1,4 +1,4 @@
-//! `--join` grows a cluster, and replaces dead machines. `src/raft/tests/join_flag.rs` has the cases with long timers.
+//! `--join` grows a cluster, and replaces dead machines. `src/data/raft/tests/join_flag.rs` has the cases with long timers.
 
 use std::collections::BTreeSet;
 use std::fs;

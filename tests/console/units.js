@@ -4,10 +4,10 @@ import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { readFileSync, readdirSync } from "node:fs";
 import { test } from "node:test";
-import { bytes, duration, groupRoutine, indentJson, segments } from "../../src/console/page/format.js";
-import { diffLines } from "../../src/console/page/lines.js";
+import { bytes, duration, groupRoutine, indentJson, segments } from "../../src/commands/console/page/format.js";
+import { diffLines } from "../../src/commands/console/page/lines.js";
 
-const page = new URL("../../src/console/page/", import.meta.url);
+const page = new URL("../../src/commands/console/page/", import.meta.url);
 const read = (name) => readFileSync(new URL(name, page));
 
 test("the page is smaller than 200 kB", () => {

@@ -24,7 +24,11 @@ fn crates(selection: &str) -> BTreeSet<String> {
 #[ignore = "full set: slow"]
 fn tests_of_one_crate_compile_no_dependency_again() {
     let all = crates("--workspace");
-    let entries = fs::read_dir("src").expect("the sources").flatten();
+    let layers = fs::read_dir("src").expect("the sources").flatten();
+    let entries = layers
+        .flat_map(|layer| fs::read_dir(layer.path()))
+        .flatten()
+        .flatten();
     for entry in entries.filter(|entry| entry.path().is_dir()) {
         let name = format!("kv-{}", entry.file_name().display());
         let mut other = &crates(&format!("--package={name}")) - &all;

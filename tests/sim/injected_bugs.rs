@@ -58,8 +58,8 @@ impl Bug {
 
     /// Returns the `lib.rs` of the crate that gets the bug.
     fn crate_root(&self) -> String {
-        let name = self.file.split('/').nth(1).expect("a file of a crate");
-        format!("src/{name}/lib.rs")
+        let folders = Vec::from_iter(self.file.split('/').take(3));
+        format!("{}/lib.rs", folders.join("/"))
     }
 }
 
@@ -134,7 +134,7 @@ fn only_checkers_and_the_products_assertions_detect_a_bug() {
             true,
         ),
         (
-            "thread 'a' panicked at src/state/machine/mod.rs:1:1:\na gap",
+            "thread 'a' panicked at src/data/state/machine/mod.rs:1:1:\na gap",
             true,
         ),
         (

@@ -4,7 +4,7 @@
 
 // The module is private to the server. This way it stays so, and the rest of the server is not built.
 #[allow(dead_code)]
-#[path = "../../../src/server/logins"]
+#[path = "../../../src/programs/server/logins"]
 mod logins {
     pub(crate) mod jwt;
     mod signing;
