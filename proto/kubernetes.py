@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Writes src/foundations/decode/kubernetes.txt, the fields of the objects that Kubernetes keeps in etcd.
+"""Writes src/foundations/value-formats/kubernetes.txt, the fields of the objects that Kubernetes keeps in etcd.
 
-    python3 proto/kubernetes.py API APIMACHINERY > src/foundations/decode/kubernetes.txt
+    python3 proto/kubernetes.py API APIMACHINERY > src/foundations/value-formats/kubernetes.txt
 
 API and APIMACHINERY are clones of github.com/kubernetes/api and github.com/kubernetes/apimachinery. A line is a
 message, then number:name:type of each field. Types: s text, n number, b yes or no, y bytes, else a message; [] is a list,

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use aws_lc_rs::digest;
 use kv_api::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
 use kv_api::kvpb::{ClusterVersionSetRequest, Origin, Vote};
-use kv_base::tables;
-use kv_base::tables::{Memory, Table};
+use kv_interfaces::tables;
+use kv_interfaces::tables::{Memory, Table};
 use kv_runtime::testing::transcript;
 use kv_state::machine::snapshot::Export;
 use kv_state::machine::{Command, Context, Machine, Options, command};
@@ -84,7 +84,7 @@ fn save(path: &Path, steps: &[&str]) {
 
 /// Describes a data directory: its member and cluster IDs, its log positions and the contents of its tables.
 fn describe(data_dir: &Path) -> String {
-    let nothing = |fault: &kv_base::Fault| panic!("{fault}");
+    let nothing = |fault: &kv_interfaces::Fault| panic!("{fault}");
     let options = wal::Options::default();
     let log = Wal::open(
         Arc::new(RealDisk),

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use kv_client::Config;
-use kv_online::side::Side;
+use kv_context::side::Side;
 
 use crate::harness::client::TIMEOUT;
 use crate::harness::http::get_at;

@@ -8,8 +8,8 @@ use kv_api::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseCheckpoint, LeaseGrantRequest, PutRequest,
 };
 use kv_api::kvpb::{LeaseCheckpointRequest, LeaseRecord, Membership, membership};
-use kv_base::tables::Memory;
 use kv_etcd_files::export::Export;
+use kv_interfaces::tables::Memory;
 use kv_state::machine::{Command, Context, Machine, command};
 use kv_storage::disk::is_bbolt;
 use prost::Message;

@@ -12,10 +12,10 @@ use kv_api::etcdserverpb::{
     AuthRoleAddRequest, CompactionRequest, DeleteRangeRequest, LeaseRevokeRequest,
 };
 use kv_api::kvpb::{LogEntry, RequestHeader};
-use kv_base::Fault;
-use kv_base::tables::Write;
 use kv_etcd_files::database::Database;
 use kv_etcd_files::directory::{EtcdDirectory, Rules};
+use kv_interfaces::Fault;
+use kv_interfaces::tables::Write;
 use kv_state::machine;
 use kv_state::machine::{Context, Machine};
 

@@ -357,14 +357,14 @@ async fn recovery_works_beside_running_members_and_overwrites_no_data() {
     servers[1].spawn();
     expect(&servers[1], "--recover", "this member has no data");
     expect(&servers[1], &restore, "has data; if");
-    expect(&servers[0], "--recover", kv_base::RECOVER_LOSS);
+    expect(&servers[0], "--recover", kv_interfaces::RECOVER_LOSS);
     assert_eq!(keys(&servers[1]).await, 2);
     let revision = eventually("a put", async || put(&servers[1], "new").await).await;
     assert!(revision > 1_000_000_000, "no revision is used twice");
 
     servers.iter_mut().for_each(lose_disk);
     servers.iter_mut().for_each(Server::spawn);
-    expect(&servers[0], &restore, kv_base::RESTORE_LOSS);
+    expect(&servers[0], &restore, kv_interfaces::RESTORE_LOSS);
     expect(&servers[1], &restore, "has data; if");
     assert_eq!(keys(&servers[1]).await, 1);
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use kv_base::tables::{Batch, Result, View};
+use kv_interfaces::tables::{Batch, Result, View};
 use kv_runtime::blocking::SimScheduler;
 use kv_state::machine::Machine;
 use kv_state::machine::snapshot::{Export, Import};

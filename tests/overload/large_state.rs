@@ -8,7 +8,7 @@ use kv_api::authpb::permission::Type;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv_api::etcdserverpb::*;
 use kv_api::snapshot::DIGEST_BYTES;
-use kv_base::tables::Table;
+use kv_interfaces::tables::Table;
 use kv_net::rpc::Method;
 use kv_state::machine::snapshot;
 use prost::Message;

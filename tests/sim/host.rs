@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 use kv_runtime::blocking::SimScheduler;
 use kv_runtime::clock::Clock;
 use tokio::runtime::Runtime;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kv_api::etcdserverpb;
-use kv_base::{Fault, Reason};
+use kv_interfaces::{Fault, Reason};
 use kv_raft::admission::{self, Admission, KnownMember, Mode, Newcomer, PeerPort, Reply};
 use kv_raft::repair::Repair;
 use kv_raft::testing::cluster::TestMember;
@@ -18,9 +18,9 @@ use kv_raft::{
     Connect, Environment, Fatal, Identity, InitialFlags, InitialState, Lane, Node, PastEvents,
     Timing, Wire, repair,
 };
+use kv_requests::DataService;
 use kv_server::testing::embedded;
 use kv_server::testing::embedded::Embedded;
-use kv_service::DataService;
 use kv_state::mvcc::EventType;
 use kv_storage::disk::Disk;
 use kv_storage::testing::sim_disk::SimDisk;

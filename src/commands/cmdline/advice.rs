@@ -3,8 +3,8 @@
 //! Only `kv …` prints the advice. Under etcd's names, the programs print exactly what etcd prints.
 
 use kv_api::error::ApiError;
-use kv_base::LocalCause;
 use kv_client::Cause;
+use kv_interfaces::LocalCause;
 use kv_net::tls;
 
 use crate::failure::Failure;

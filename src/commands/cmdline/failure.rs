@@ -2,8 +2,8 @@
 
 use std::{fmt, io};
 
-use kv_base::{Fault, Reason, conversions};
 use kv_client::{Cause, history};
+use kv_interfaces::{Fault, Reason, conversions};
 
 use crate::diagnostics::Diagnostics;
 use crate::parse::FlagError;

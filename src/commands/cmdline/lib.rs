@@ -40,7 +40,7 @@ pub use format::Format;
 pub use go_flag::GoFlag;
 pub use grid::Grid;
 pub use headers::show_headers;
-use kv_base::Reason;
+use kv_interfaces::Reason;
 pub use kv_terminal::{self as terminal, Column, Table};
 pub use password::{ask_password, ask_password_on_stderr};
 use terminal::{Colour, Terminal};

@@ -121,15 +121,15 @@ pub(crate) fn entry(kv: &KeyValue, has_value: bool) -> Value {
 /// Describes a value as JSON, and decodes it. The result also contains the stored bytes, unless its `text` field is
 /// identical to them.
 pub(crate) fn value(stored: &[u8]) -> Value {
-    let unpacked = kv_decode::is_packed(stored)
-        .then(|| kv_decode::unpack(stored, MAX_UNPACKED_BYTES))
+    let unpacked = kv_value_formats::is_packed(stored)
+        .then(|| kv_value_formats::unpack(stored, MAX_UNPACKED_BYTES))
         .flatten();
     let plain = unpacked.as_deref().unwrap_or(stored);
 
-    let is_object = !kv_decode::is_packed(plain)
-        && kv_decode::is_object(plain)
+    let is_object = !kv_value_formats::is_packed(plain)
+        && kv_value_formats::is_object(plain)
         && plain.len() <= MAX_OBJECT_BYTES;
-    let object = is_object.then(|| kv_decode::decode(plain));
+    let object = is_object.then(|| kv_value_formats::decode(plain));
     let (format, text) = match (object.flatten(), as_text(plain)) {
         (Some(object), _) => ("kubernetes", serde_json::to_string(&object).ok()),
         (None, Some(text)) if is_json(text) => ("json", Some(text.into())),
@@ -141,7 +141,7 @@ pub(crate) fn value(stored: &[u8]) -> Value {
     json!({
         "size": stored.len(),
         "format": format,
-        "gzip": unpacked.is_some() && kv_decode::is_gzip(stored),
+        "gzip": unpacked.is_some() && kv_value_formats::is_gzip(stored),
         "text": text,
         "base64": (!is_exact).then(|| BASE64_STANDARD.encode(stored)),
     })

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{AlarmMember, AlarmType, HashKvResponse, Member, StatusResponse};
-use kv_base::{LocalCause, disk_space};
 use kv_client::{Cause, Config, Metrics};
 use kv_cmdline::Failure;
+use kv_interfaces::{LocalCause, disk_space};
 use kv_net::tls::Summary;
 
 use crate::text::{behind_proxy, list};

@@ -8,10 +8,10 @@ use kv_api::error::ApiError::*;
 use kv_api::etcdserverpb::{
     AlarmType, AuthRoleGetRequest, AuthUserGetRequest, AuthUserListRequest, StatusResponse,
 };
-use kv_base::LocalCause;
 use kv_client::{Cause, Client, Config};
 use kv_cmdline::terminal::escaped;
 use kv_cmdline::{Diagnostics, Failure, suggestion};
+use kv_interfaces::LocalCause;
 use kv_text::quote_for_shell;
 
 use crate::cluster::{Cluster, MemberProbe};

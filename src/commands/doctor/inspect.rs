@@ -9,10 +9,10 @@ use kv_api::etcdserverpb::{
     AlarmRequest, AuthStatusRequest, HashKvRequest, HashKvResponse, Member, RangeRequest,
     StatusResponse,
 };
-use kv_base::LocalCause;
 use kv_client::history::Keys;
 use kv_client::{Cause, Client, Config};
 use kv_cmdline::complete::keys::keys;
+use kv_interfaces::LocalCause;
 use kv_net::tls::Summary;
 use kv_net::{Address, Dialer, Target, Url, tls};
 

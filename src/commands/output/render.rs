@@ -41,10 +41,10 @@ impl JsonStyle {
     pub(crate) fn new(format: Format, options: RenderOptions) -> JsonStyle {
         let show: ShowBytes = match format {
             Format::Json => json::to_base64,
-            _ if options.decode => {
-                |bytes| kv_decode::decode(bytes).unwrap_or_else(|| kv_decode::readable(bytes))
-            }
-            _ => kv_decode::readable,
+            _ if options.decode => |bytes| {
+                kv_value_formats::decode(bytes).unwrap_or_else(|| kv_value_formats::readable(bytes))
+            },
+            _ => kv_value_formats::readable,
         };
         let hex = options.hex;
         JsonStyle { hex, show }
@@ -229,7 +229,7 @@ impl Page {
     /// Writes bytes unchanged on their own line. Binary data is escaped only on a terminal.
     pub fn verbatim(&mut self, bytes: &[u8]) {
         match self.options.terminal {
-            Some(_) if kv_decode::text(bytes).is_none() => self.line(escape_binary(bytes)),
+            Some(_) if kv_value_formats::text(bytes).is_none() => self.line(escape_binary(bytes)),
             _ => {
                 self.text.extend_from_slice(bytes);
                 self.text.push(b'\n');
@@ -248,20 +248,22 @@ impl Page {
     /// Writes a value, decoded if requested.
     pub fn value(&mut self, bytes: &[u8]) {
         let content = if self.options.decode {
-            kv_decode::decode(bytes)
+            kv_value_formats::decode(bytes)
         } else {
             None
         };
         match content {
             Some(Value::String(text)) => self.verbatim(text.as_bytes()),
-            Some(json) if kv_decode::is_object(bytes) => self.text.extend(yaml(&json).bytes()),
+            Some(json) if kv_value_formats::is_object(bytes) => {
+                self.text.extend(yaml(&json).bytes())
+            }
             Some(json) => self.line(format_args!("{json:#}")),
             None => self.raw(bytes),
         }
     }
 
     pub fn key_value(&mut self, kv: &KeyValue) {
-        match (self.options.terminal, kv_decode::text(&kv.key)) {
+        match (self.options.terminal, kv_value_formats::text(&kv.key)) {
             (Some(terminal), Some(key)) if !self.options.hex => {
                 self.line(Terminal::paint(Some(terminal), Colour::Bold, key));
             }
@@ -323,7 +325,7 @@ fn escape_binary(bytes: &[u8]) -> String {
     if bytes.len() <= MAX_ESCAPED_BYTES {
         return escaped(bytes);
     }
-    let kind = kv_decode::kind(bytes);
+    let kind = kv_value_formats::kind(bytes);
     let size = human_size(bytes.len() as u64);
     format!("({kind}, {size}; to show it, use --decode=auto or --hex)")
 }

@@ -56,7 +56,7 @@ impl TableStyle {
         if !self.decode {
             return self.add_bytes(table, value);
         }
-        match kv_decode::decode(value) {
+        match kv_value_formats::decode(value) {
             Some(Value::String(text)) => table.text(&text),
             Some(json) => table.text(&json.to_string()),
             None => self.add_bytes(table, value),

@@ -4,7 +4,7 @@ use std::time::Duration;
 use std::{fmt, io, iter};
 
 use kv_api::error::{ApiError, CODE_NAMES, Detailed, StatusKind, Unlisted, received_status};
-use kv_base::LocalCause;
+use kv_interfaces::LocalCause;
 use kv_net::{Address, tls};
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -180,7 +180,7 @@ impl From<Status> for Error {
     }
 }
 
-kv_base::conversions! {
+kv_interfaces::conversions! {
     Error:
     |refusal: ApiError| Status::from(refusal).into(),
     |refusal: Unlisted| Status::from(refusal).into(),

@@ -14,7 +14,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use kv_base::Reason;
+use kv_interfaces::Reason;
 use kv_runtime::task;
 
 use super::stream::Stream;

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType};
-use kv_base::os_text;
+use kv_interfaces::os_text;
 use kv_runtime::blocking::blocking;
 use kv_runtime::task::detach;
 use parking_lot::Mutex;

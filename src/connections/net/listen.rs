@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use kv_base::os_text;
+use kv_interfaces::os_text;
 use kv_overload::Remote;
 use kv_overload::connections::{Seldom, Slot, Source, connection_limit};
 use kv_runtime::task::{Boxed, Tracker, boxed};

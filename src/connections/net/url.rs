@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::{fmt, io};
 
-use kv_base::{LocalCause, Reason, os_text, reason};
+use kv_interfaces::{LocalCause, Reason, os_text, reason};
 use kv_text::go;
 
 use crate::hosts::LookupError;

@@ -9,8 +9,8 @@ use base64::prelude::BASE64_STANDARD;
 use kv_api::etcdserverpb::AlarmType;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::kvpb::{LogEntry, Origin, RequestHeader};
-use kv_base::tables::Result;
-use kv_base::{Fault, reason};
+use kv_interfaces::tables::Result;
+use kv_interfaces::{Fault, reason};
 use kv_state::machine::{Command, command};
 use kv_storage::wal::Position;
 

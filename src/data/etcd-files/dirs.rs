@@ -19,8 +19,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf, absolute};
 use std::{fs, io};
 
-use kv_base::Fault;
-use kv_base::tables::Result;
+use kv_interfaces::Fault;
+use kv_interfaces::tables::Result;
 use kv_raft::Imported;
 use kv_runtime::os;
 use kv_storage::disk;

@@ -5,8 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use kv_base::tables::{Batch, Result};
-use kv_base::{Fault, Reason, disk_space, reason};
+use kv_interfaces::tables::{Batch, Result};
+use kv_interfaces::{Fault, Reason, disk_space, reason};
 use kv_raft::Identity;
 use kv_runtime::telemetry;
 use kv_state::machine::{Context, founding};

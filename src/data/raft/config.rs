@@ -1,6 +1,6 @@
 //! openraft's settings, derived from etcd's flags. For each setting named here, openraft's default is unsuitable.
 
-use kv_base::{Fault, reason};
+use kv_interfaces::{Fault, reason};
 use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 
 use crate::timing::Timing;

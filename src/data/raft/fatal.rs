@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use tracing::error;
 
 /// The handler of fatal faults. Only the first fault is reported.

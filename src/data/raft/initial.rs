@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_base::{Fault, LocalCause, Reason, reason};
+use kv_interfaces::{Fault, LocalCause, Reason, reason};
 use kv_net::Url;
 use kv_state::cluster;
 use kv_text::go;

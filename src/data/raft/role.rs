@@ -4,7 +4,7 @@
 
 use std::sync::atomic::AtomicBool;
 
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

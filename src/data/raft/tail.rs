@@ -7,7 +7,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use kv_api::KeyRange;
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use kv_runtime::blocking::blocking;
 use kv_state::mvcc::Event;
 

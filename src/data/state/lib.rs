@@ -7,7 +7,7 @@
 //! ```
 //! use kv_api::etcdserverpb::PutRequest;
 //! use kv_api::kvpb::Origin;
-//! use kv_base::tables::Memory;
+//! use kv_interfaces::tables::Memory;
 //! use kv_state::machine::{Command, Context, Machine, Options, command};
 //!
 //! let tables = Memory::default();
@@ -24,7 +24,7 @@
 //! // The caller stores the writes. A restart finds the same state in them.
 //! tables.commit(&effect.writes);
 //! assert_eq!(Machine::restore(&tables, &options)?.state_hash(), machine.state_hash());
-//! # Ok::<(), kv_base::Fault>(())
+//! # Ok::<(), kv_interfaces::Fault>(())
 //! ```
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]

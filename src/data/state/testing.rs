@@ -4,7 +4,7 @@ use kv_api::error::Error;
 use kv_api::etcdserverpb::{
     RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
-use kv_base::tables::{Memory, View};
+use kv_interfaces::tables::{Memory, View};
 use prost::Message;
 
 use crate::mvcc::txn::Fill;

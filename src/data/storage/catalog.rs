@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use kv_base::Fault;
-use kv_base::tables::Result;
+use kv_interfaces::Fault;
+use kv_interfaces::tables::Result;
 
 use crate::disk::{Disk, File, ReadOnlyDisk, RealDisk, read_text, remove_if_there, replace_text};
 

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
-use kv_base::tables::Result;
-use kv_base::{Fault, disk_space};
+use kv_interfaces::tables::Result;
+use kv_interfaces::{Fault, disk_space};
 
 use super::disk::{Disk, File, STEP_BYTES, SoleHandle, is_missing, remove_if_there};
 

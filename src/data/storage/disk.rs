@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use kv_base::tables::Result;
-use kv_base::{Fault, LocalCause, Reason};
+use kv_interfaces::tables::Result;
+use kv_interfaces::{Fault, LocalCause, Reason};
 use rustix::fs::FallocateFlags;
 
 use crate::catalog::{Catalog, Sled};

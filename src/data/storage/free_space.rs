@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kv_base::disk_space::{LOW_BYTES, low};
+use kv_interfaces::disk_space::{LOW_BYTES, low};
 use kv_metrics as metrics;
 
 use super::disk::{Disk, File};

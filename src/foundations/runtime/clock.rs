@@ -2,7 +2,7 @@
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 
 /// A source of monotonic and wall-clock time.
 pub trait Clock: Send + Sync + 'static {

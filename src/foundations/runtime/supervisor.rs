@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;

@@ -9,20 +9,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use kv_base::{Fault, Reason};
 use kv_client::Cause;
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Failure, Voice, progress, terminal};
+use kv_context::Globals;
 use kv_doctor::peer_objection;
 use kv_etcd_files::database::{Contents, Database};
 use kv_etcd_files::directory::{EtcdDirectory, Rules};
 use kv_etcd_files::dirs::Dirs;
 use kv_etcd_files::{DATABASE, ambiguity, database, dirs, import};
+use kv_interfaces::{Fault, Reason};
 use kv_net::{Dialer, tls};
-use kv_offline::database::warn_of_other_databases;
-use kv_offline::saved::Saved;
-use kv_online::Globals;
 use kv_output::Reporter;
+use kv_snapshot_files::database::warn_of_other_databases;
+use kv_snapshot_files::saved::Saved;
 use kv_text::{format_duration, human_size};
 use serde_json::json;
 

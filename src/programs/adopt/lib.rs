@@ -11,7 +11,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use kv_cmdline::{Failure, Voice, driver, parse};
-use kv_online::{Context, Globals};
+use kv_context::{Context, Globals};
 
 /// Move from etcd to kv, and back
 #[derive(Debug, Parser)]

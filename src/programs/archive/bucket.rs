@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use indicatif::ProgressBar;
-use kv_base::Reason;
+use kv_interfaces::Reason;
 use object_store::local::LocalFileSystem;
 use object_store::prefix::PrefixStore;
 use object_store::{MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt};

@@ -18,7 +18,7 @@ use std::path::Path;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::{digest, hkdf, hmac, rand};
-use kv_base::Reason;
+use kv_interfaces::Reason;
 use kv_text::hex;
 use zeroize::Zeroizing;
 

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use kv_api::kvpb::{FollowRecord, Origin};
 use kv_api::mvccpb::KeyValue;
 use kv_client::{Config, Watcher, history};
-use kv_online::side::{Side, WATCH_TIMEOUT};
+use kv_context::side::{Side, WATCH_TIMEOUT};
 use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;

@@ -39,10 +39,10 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use kv_base::{Fault, Reason, os_text};
 use kv_cmdline::{Exit, Failure, Voice, driver, parse};
-use kv_online::side::Stop;
-use kv_online::{Context, Globals};
+use kv_context::side::Stop;
+use kv_context::{Context, Globals};
+use kv_interfaces::{Fault, Reason, os_text};
 use kv_runtime::interrupt;
 use kv_text::units::parse_duration;
 use rustix::fs::Mode;

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 
 use http::{HeaderValue, Request, Response, StatusCode};
-use kv_base::Reason;
 use kv_cmdline::Failure;
+use kv_interfaces::Reason;
 use kv_net::rpc::body::{Body, answer};
 use kv_net::{Bound, Remote, RequestBody, Service, Settings, Url};
 use kv_runtime::task;

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use kv_base::RESTORE_LOSS;
 use kv_client::history::{self, Point};
 use kv_cmdline::Failure;
-use kv_offline::scratch::Scratch;
+use kv_interfaces::RESTORE_LOSS;
 use kv_output::Reporter;
+use kv_snapshot_files::scratch::Scratch;
 use kv_state::machine::founding::unused_revision;
 use kv_text::quote_for_shell;
 use serde_json::json;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use kv_cmdline::{Exit, Failure};
-use kv_online::Context;
+use kv_context::Context;
 use kv_text::{format_duration, quote_for_shell};
 use serde_json::{Value, json};
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use clap::Args;
 use kv_client::history::Point;
 use kv_cmdline::Failure;
-use kv_offline::scratch::Scratch;
 use kv_output::Reporter;
+use kv_snapshot_files::scratch::Scratch;
 use serde_json::json;
 
 use super::bucket::Bucket;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use indicatif::ProgressBar;
-use kv_base::tables::{self, Batch, Table};
 use kv_cmdline::{Failure, Voice, progress};
-use kv_offline::database::Database;
+use kv_interfaces::tables::{self, Batch, Table};
 use kv_runtime::blocking::blocking;
+use kv_snapshot_files::database::Database;
 use kv_state::mvcc::record::Record;
 use prost::Message;
 

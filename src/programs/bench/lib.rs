@@ -35,7 +35,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 use kv_cmdline::parse::Line;
 use kv_cmdline::{Exit, Failure, Voice, about, driver, help, parse};
-use kv_online::Context;
+use kv_context::Context;
 use kv_runtime::{interrupt, task};
 use tokio::runtime::Builder;
 

@@ -8,8 +8,8 @@ use std::process::ExitCode;
 use std::{fs, io};
 
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum, ValueHint, value_parser};
-use kv_base::{Reason, reason};
 use kv_cmdline::{Failure, Voice, help};
+use kv_interfaces::{Reason, reason};
 use kv_net::tls::{ClusterKey, is_from_client_ca, is_key_of, replace_file};
 
 /// File modes.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use kv_api::etcdserverpb::StatusResponse;
 use kv_client::Config;
 use kv_cmdline::{Exit, Failure, progress};
+use kv_context::Context;
 use kv_doctor::{Depth, MemberProbe, Survey};
-use kv_online::Context;
 
 /// An endpoint that responds.
 struct Candidate {

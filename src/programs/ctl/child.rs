@@ -1,6 +1,6 @@
 //! Describes the failure of a program that `watch` or `lock` has run, in the words of Go.
 
-use kv_base::{Reason, reason};
+use kv_interfaces::{Reason, reason};
 use kv_text::go;
 
 /// Formats the exit status of a child process as Go does.

@@ -9,7 +9,7 @@ use kv_client::{Client, Config};
 use kv_cmdline::complete::keys::{MAX_CANDIDATES, keys};
 use kv_cmdline::complete::{Candidate, Cursor};
 use kv_cmdline::{Voice, driver};
-use kv_online::Globals;
+use kv_context::Globals;
 use kv_text::go;
 
 /// How long a TAB press waits for the cluster. The candidates received until then are shown.

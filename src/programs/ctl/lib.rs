@@ -23,7 +23,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 use kv_cmdline::help::Group;
 use kv_cmdline::{Exit, Failure, Voice, about, definition, driver, examples, parse};
-use kv_online::{Context, Globals};
+use kv_context::{Context, Globals};
 
 /// The command line.
 #[derive(Debug, Parser)]

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
 use kv_client::Client;
 use kv_cmdline::{Failure, progress};
+use kv_context::Context;
 pub(crate) use kv_doctor::size;
-use kv_online::Context;
 
 /// Returns the client for a defragment, hash or compact call. If progress is shown, also returns the member's status.
 ///

@@ -1,6 +1,6 @@
 //! Finds the cluster's endpoints in the same DNS SRV records that etcd's clients use.
 
-use kv_base::os_text;
+use kv_interfaces::os_text;
 use kv_net::dns;
 use kv_net::dns::SrvRecord;
 use tracing::warn;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use kv_base::{Reason, os_text};
+use kv_interfaces::{Reason, os_text};
 use kv_net::dns;
 use kv_net::dns::SrvRecord;
 use kv_runtime::telemetry::raw;

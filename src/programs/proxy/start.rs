@@ -4,9 +4,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_base::Reason;
 use kv_client::{Client, Config, Keepalive};
 use kv_cmdline::{Failure, Voice};
+use kv_interfaces::Reason;
 use kv_metrics as metrics;
 use kv_net::dns::SrvRecord;
 use kv_net::tls::expiry;

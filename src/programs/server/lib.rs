@@ -46,8 +46,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use kv_api::release::{ARCH, VERSION};
-use kv_base::{Reason, reason};
 use kv_cmdline::{Failure, Voice};
+use kv_interfaces::{Reason, reason};
 use kv_net::rpc::body;
 use kv_runtime::threads::Threads;
 use kv_runtime::{task, telemetry, threads};

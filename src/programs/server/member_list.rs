@@ -10,7 +10,7 @@ use futures_util::future::select_ok;
 use http::StatusCode;
 use kv_api::etcdserverpb::Member;
 use kv_api::release::CLUSTER_VERSION;
-use kv_base::{LocalCause, Reason, reason};
+use kv_interfaces::{LocalCause, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Dialer, Page, Url, tls};
 use kv_raft::Identity;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use kv_base::{Reason, reason};
+use kv_interfaces::{Reason, reason};
 use kv_metrics as metrics;
 use kv_net::tls::expiry::{self, CHECK_INTERVAL, DAY, seconds_until, warning};
 use kv_net::tls::{Acceptor, Endpoint, Options, make_certificate};

@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use kv_api::error::Detailed;
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use kv_metrics as metrics;
 use kv_net::{Bound, Dialer, Remote, RequestBody, Settings, Target, Url};
 use kv_raft::InitialCluster;

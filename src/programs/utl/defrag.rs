@@ -3,9 +3,9 @@
 use std::time::Instant;
 
 use clap::Args;
-use kv_base::Fault;
 use kv_cmdline::{Failure, progress};
-use kv_offline::database::MemberTables;
+use kv_interfaces::Fault;
+use kv_snapshot_files::database::MemberTables;
 use kv_text::{format_duration, human_size};
 use serde_json::json;
 use tracing::info;

@@ -6,9 +6,9 @@ use std::path::Path;
 use clap::Args;
 use kv_cmdline::parse::Line;
 use kv_cmdline::{Failure, Format, Grid, parse, progress};
-use kv_offline::database;
-use kv_offline::database::Database;
 use kv_output::{JsonStyle, Page, Render};
+use kv_snapshot_files::database;
+use kv_snapshot_files::database::Database;
 use kv_state::mvcc::HashKv;
 use serde_json::{Value, json};
 

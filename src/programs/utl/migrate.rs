@@ -5,7 +5,7 @@
 
 use clap::Args;
 use kv_cmdline::{Failure, Voice, about};
-use kv_offline::database::MemberTables;
+use kv_snapshot_files::database::MemberTables;
 use kv_state::cluster::Cluster;
 use kv_text::go;
 use serde_json::json;

@@ -4,15 +4,15 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use kv_base::{RESTORE_LOSS, Reason};
 use kv_cmdline::{Failure, Format, Grid, Voice, parse, progress};
+use kv_interfaces::{RESTORE_LOSS, Reason};
 use kv_net::Url;
-use kv_offline::database;
-use kv_offline::database::Database;
 use kv_output::{JsonStyle, Page, Render};
 use kv_raft::{InitialCluster, InitialFlags};
 use kv_runtime::clock::{Clock, RealClock};
 use kv_runtime::interrupt;
+use kv_snapshot_files::database;
+use kv_snapshot_files::database::Database;
 use kv_state::machine::founding::unused_revision;
 use kv_state::machine::snapshot::{ReadError, Status};
 use kv_text::{human_size, quote_for_shell};

@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use kv_base::{RECOVER_LOSS, RESTORE_LOSS};
 use kv_cmdline::{Voice, definition, parse, suggestion};
+use kv_interfaces::{RECOVER_LOSS, RESTORE_LOSS};
 
 /// Texts that name a command, but do not ask the reader to run it as it stands.
 const MENTIONS: &[&str] = &["kv local", "kv server [flags]", "kv utl export"];

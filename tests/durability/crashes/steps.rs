@@ -17,8 +17,8 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use bytes::Bytes;
-use kv_base::tables;
-use kv_base::tables::{Batch, Table};
+use kv_interfaces::tables;
+use kv_interfaces::tables::{Batch, Table};
 use kv_storage::tables::Tables;
 
 use crate::harness::fuse_disk::LossyDisk;

@@ -1,6 +1,6 @@
 #![no_main]
 
-use kv_base::tables::Memory;
+use kv_interfaces::tables::Memory;
 use kv_fuzz::{SNAPSHOT, changed, read_all, records};
 
 kv_fuzz::target!(read);

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
-use kv_base::tables::{Batch, Table, View, pages};
+use kv_interfaces::tables::{Batch, Table, View, pages};
 use kv_storage::disk::RealDisk;
 use kv_storage::tables::{Options, Tables};
 use redb::{ReadableDatabase, ReadableTable};

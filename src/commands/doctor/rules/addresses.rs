@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use kv_api::etcdserverpb::Member;
-use kv_base::RECOVER_LOSS;
 use kv_client::Cause;
 use kv_cmdline::advice;
+use kv_interfaces::RECOVER_LOSS;
 use kv_net::Url;
 use kv_net::tls;
 use kv_text::quote_for_shell;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kv_base::RECOVER_LOSS;
+use kv_interfaces::RECOVER_LOSS;
 use kv_text::{format_duration, quote_for_shell};
 
 use super::finding::{Finding, Level, each, each_status, finding};

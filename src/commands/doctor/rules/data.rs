@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use kv_api::etcdserverpb::{AlarmType, HashKvResponse};
 use kv_api::fence::{Fence, Stage};
-use kv_base::disk_space;
 use kv_client::Metrics;
+use kv_interfaces::disk_space;
 use kv_text::{human_size, quote_for_shell};
 
 use super::addresses::NAME_ALL_MEMBERS;

@@ -9,8 +9,8 @@ use kv_api::etcdserverpb::{
     AlarmMember, AlarmType, DowngradeInfo, HashKvResponse, Member, ResponseHeader, StatusResponse,
 };
 use kv_api::fence::Stage;
-use kv_base::disk_space;
 use kv_client::Metrics;
+use kv_interfaces::disk_space;
 use kv_net::tls::{Cause, Summary};
 
 use super::*;
@@ -546,7 +546,7 @@ fn each_rule_detects_its_condition() {
         }),
         (&["corrupt"], |c| alarm(c, AlarmType::Corrupt)),
         (&["damaged"], |c| {
-            let fault = kv_base::Fault::damaged("revision 22", "wrong checksum");
+            let fault = kv_interfaces::Fault::damaged("revision 22", "wrong checksum");
             status(c, 0).errors.push(fault.to_string());
         }),
         (&[], |c| {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kv_base::os_text;
+use kv_interfaces::os_text;
 use kv_text::go;
 use rustls::pki_types::CertificateDer;
 use x509_parser::oid_registry::OID_X509_EXT_SUBJECT_ALT_NAME;

@@ -329,7 +329,7 @@ pub(crate) fn of(error: &io::Error) -> String {
     match inner(error) {
         Some(error) => reason(error),
         None if error.kind() == io::ErrorKind::UnexpectedEof => "EOF".into(),
-        None => kv_base::os_text(error),
+        None => kv_interfaces::os_text(error),
     }
 }
 

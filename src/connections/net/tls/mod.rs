@@ -38,7 +38,7 @@ pub use self::replace::replace_file;
 pub use self::self_signed::make as make_certificate;
 pub use self::settings::{Policy, Settings};
 pub use self::summary::Summary;
-use kv_base::Reason;
+use kv_interfaces::Reason;
 
 use self::verify::{Rules, Side, Trusted};
 

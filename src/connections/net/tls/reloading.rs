@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use std::{fmt, fs};
 
 use arc_swap::ArcSwap;
-use kv_base::Reason;
+use kv_interfaces::Reason;
 use kv_runtime::telemetry::raw;
 use parking_lot::Mutex;
 use tracing::warn;

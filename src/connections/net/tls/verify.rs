@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{iter, ptr, slice};
 
-use kv_base::{Reason, reason};
+use kv_interfaces::{Reason, reason};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};

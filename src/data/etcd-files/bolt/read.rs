@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
-use kv_base::Fault;
-use kv_base::tables::{Pair, Result};
+use kv_interfaces::Fault;
+use kv_interfaces::tables::{Pair, Result};
 use kv_runtime::os;
 
 use super::{

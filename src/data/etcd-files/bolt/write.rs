@@ -6,7 +6,7 @@
 use std::mem;
 
 use bytes::BufMut;
-use kv_base::Fault;
+use kv_interfaces::Fault;
 
 use super::{
     BRANCH_PAGE, BUCKET_ELEMENT, ELEMENT_BYTES, LEAF_PAGE, MAGIC, META_PAGE, NO_FREELIST,

@@ -7,8 +7,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kv_base::Fault;
-use kv_base::tables::Result;
+use kv_interfaces::Fault;
+use kv_interfaces::tables::Result;
 use kv_storage::disk::{Disk, RealDisk, is_missing};
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, skip_field};

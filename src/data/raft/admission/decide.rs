@@ -6,7 +6,7 @@
 //!
 //! Nothing here reads a file, a socket or a clock. `decide.txt` has the same rules as a table.
 
-use kv_base::{LocalCause, RECOVER_LOSS, Reason, reason};
+use kv_interfaces::{LocalCause, RECOVER_LOSS, Reason, reason};
 
 use super::{KnownMember, REMOVED, Roster};
 use crate::identity::Identity;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kv_api::kvpb::{Introduction, PeerRequest, Ping, ReadIndex};
-use kv_base::{Fault, RECOVER_LOSS, reason};
+use kv_interfaces::{Fault, RECOVER_LOSS, reason};
 
 use super::Roster;
 use super::decide::describe;

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use kv_api::kvpb::{Membership, membership};
-use kv_base::tables::Batch;
+use kv_interfaces::tables::Batch;
 use kv_state::cluster::{Cluster, cluster_id, member_id, restored_cluster_id};
 
 use super::{Roster, Ruling, Source, Standing};

@@ -21,7 +21,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use kv_api::etcdserverpb::Member;
 use kv_api::kvpb::Join;
-use kv_base::{Fault, Reason};
+use kv_interfaces::{Fault, Reason};
 use kv_net::Url;
 use kv_state::cluster::Cluster;
 use kv_storage::wal;

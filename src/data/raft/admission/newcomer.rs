@@ -49,7 +49,7 @@ use kv_api::error::ApiError;
 use kv_api::kvpb::joined::Obstacle;
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{Greeting, Hello, Join, MemberChange, PeerRequest, PeerResponse, Ping, Refusal};
-use kv_base::{Fault, LocalCause, RECOVER_LOSS, Reason, reason};
+use kv_interfaces::{Fault, LocalCause, RECOVER_LOSS, Reason, reason};
 use kv_net::Url;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

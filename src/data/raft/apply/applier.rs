@@ -21,8 +21,8 @@ use std::{io, mem};
 
 use futures_util::{Stream, TryStreamExt};
 use kv_api::error::Error;
-use kv_base::Fault;
-use kv_base::tables::Batch;
+use kv_interfaces::Fault;
+use kv_interfaces::tables::Batch;
 use kv_metrics as metrics;
 use kv_runtime::blocking::{blocking, discard};
 use kv_runtime::clock::Clock;

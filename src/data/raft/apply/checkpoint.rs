@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use kv_runtime::blocking::blocking;
 use kv_state::machine::{Machine, Options};
 use kv_state::mvcc::{Checkpoint, Loaded, Store};

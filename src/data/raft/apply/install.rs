@@ -4,7 +4,7 @@ use std::mem;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use kv_metrics as metrics;
 use kv_state::machine;
 use kv_storage::FreeSpace;

@@ -13,7 +13,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 use kv_runtime::threads;
 use kv_state::cluster::Cluster;
 use kv_state::machine::Machine;

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 use kv_runtime::sync::{Mutex, Notify};
 use kv_state::mvcc::Event;
 

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use kv_metrics as metrics;
 use kv_runtime::blocking::discard;
 use kv_state::machine::Machine;

@@ -9,7 +9,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 use kv_api::kvpb;
 use kv_api::release::FORMAT_LEVEL;
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use kv_state::machine::command;
 use kv_storage::wal;
 use openraft::RaftTypeConfig;
@@ -391,7 +391,7 @@ mod tests {
     use kv_api::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
     use kv_api::kvpb::internal_raft_request::Command;
     use kv_api::txn::MAX_DEPTH;
-    use kv_base::tables::Memory;
+    use kv_interfaces::tables::Memory;
     use kv_state::machine::{Context, Machine, Options, Reply};
     use kv_state::mvcc::txn;
 

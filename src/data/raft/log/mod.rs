@@ -21,7 +21,7 @@ use std::sync::{Arc, OnceLock};
 
 use futures_util::{Stream, TryStreamExt, stream};
 use kv_api::kvpb;
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use kv_metrics as metrics;
 use kv_overload::BUDGET;
 use kv_runtime::blocking::blocking_if;

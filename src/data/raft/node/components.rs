@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use kv_runtime::supervisor::Tasks;
 use kv_runtime::threads::run_on;
 use openraft::storage::RaftLogStorage;

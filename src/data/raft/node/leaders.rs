@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kv_api::error::{ApiError, Error, Unlisted};
-use kv_base::{Fault, Uptime};
+use kv_interfaces::{Fault, Uptime};
 use kv_metrics as metrics;
 use kv_text as text;
 use openraft::async_runtime::watch::WatchReceiver;

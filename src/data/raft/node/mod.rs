@@ -28,7 +28,7 @@ use kv_api::error::Error;
 use kv_api::kvpb::Introduction;
 #[cfg(test)]
 use kv_api::kvpb::{LogId, MemberChange};
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use kv_overload::Account;
 use kv_runtime::blocking::blocking;
 use kv_runtime::clock::Clock;

@@ -9,7 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use kv_api::etcdserverpb::AlarmType;
 use kv_api::kvpb::{Ping, Pong, StateMark};
-use kv_base::RECOVER_LOSS;
+use kv_interfaces::RECOVER_LOSS;
 use kv_metrics as metrics;
 use kv_runtime::telemetry::raw;
 use kv_text as text;

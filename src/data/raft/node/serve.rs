@@ -19,7 +19,7 @@ use kv_api::kvpb::{
     PeerResponse, Pong, Proposal, Refusal, Renewal, RequestVote, SnapshotPart, TransferReply,
 };
 use kv_api::release::FORMAT_LEVEL;
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use kv_metrics as metrics;
 use kv_runtime::blocking::{blocking, discard};
 use kv_runtime::threads::run_on;

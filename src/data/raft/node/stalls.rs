@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kv_api::error::Unlisted;
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 use kv_metrics as metrics;
 use kv_runtime::supervisor::Group;
 use kv_runtime::task::Task;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kv_api::etcdserverpb::AlarmType;
 use kv_api::kvpb::LogId;
-use kv_base::{Fault, Uptime};
+use kv_interfaces::{Fault, Uptime};
 use kv_overload::Account;
 use kv_runtime::clock::Clock;
 use kv_runtime::threads::Threads;

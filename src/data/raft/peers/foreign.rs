@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 use parking_lot::Mutex;
 
 /// How long logging waits after the first member of another cluster is seen, so that one log line names all such

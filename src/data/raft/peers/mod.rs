@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kv_api::kvpb::{LogId, Pong};
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

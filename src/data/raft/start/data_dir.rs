@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kv_base::{Fault, tables};
+use kv_interfaces::{Fault, tables};
 use kv_storage::disk::{DirLock, Disk, is_missing};
 use kv_storage::tables::{check_format, successor};
 use tracing::warn;

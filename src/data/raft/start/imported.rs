@@ -7,8 +7,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use kv_api::kvpb::LogEntry;
-use kv_base::Fault;
-use kv_base::tables::Batch;
+use kv_interfaces::Fault;
+use kv_interfaces::tables::Batch;
 use kv_storage::disk::RealDisk;
 use kv_storage::tables::Tables;
 use kv_storage::wal;

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use kv_base::tables::Batch;
-use kv_base::{Fault, LocalCause, Reason};
+use kv_interfaces::tables::Batch;
+use kv_interfaces::{Fault, LocalCause, Reason};
 use kv_state::cluster::Cluster;
 use kv_state::machine::{Machine, founding};
 use kv_storage::disk::Disk;

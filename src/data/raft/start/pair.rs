@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use kv_base::{Fault, tables};
+use kv_interfaces::{Fault, tables};
 use kv_storage::disk::{Disk, read_text};
 use kv_storage::wal::PAIR;
 use tracing::warn;

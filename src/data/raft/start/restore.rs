@@ -13,8 +13,8 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kv_base::tables::Batch;
-use kv_base::{Fault, LocalCause, Reason, reason};
+use kv_interfaces::tables::Batch;
+use kv_interfaces::{Fault, LocalCause, Reason, reason};
 use kv_state::cluster;
 use kv_state::machine::snapshot::{ReadError, Status};
 use kv_state::machine::{Context, founding};

@@ -6,8 +6,8 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kv_base::tables::{Batch, Budget, Memory, Pair, Table, View};
-use kv_base::{Fault, tables};
+use kv_interfaces::tables::{Batch, Budget, Memory, Pair, Table, View};
+use kv_interfaces::{Fault, tables};
 use kv_state::machine::{Command, Context, Machine, command};
 use kv_storage::disk::{self, DirLock, ReadOnlyDisk};
 use kv_storage::tables::{Stored, check_format, successor};

@@ -18,7 +18,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{self, MemberChange, Renewal};
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 use kv_net::Url;
 use kv_runtime::blocking::SimScheduler;
 use kv_runtime::clock::{Clock, RealClock};

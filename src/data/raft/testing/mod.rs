@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::ThreadId;
 use std::time::Duration;
 
-use kv_base::{Fault, tables};
+use kv_interfaces::{Fault, tables};
 use kv_runtime::testing::wait::{holds_within, inject_delay_async};
 use kv_storage::Catalog;
 use kv_storage::disk::{DirLock, Disk, File, RealDisk};

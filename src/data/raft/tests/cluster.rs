@@ -1,7 +1,7 @@
 //! Tests with several members: replication, leader failure, membership changes and snapshots for lagging members.
 
 use futures_util::StreamExt;
-use kv_base::tables::View;
+use kv_interfaces::tables::View;
 use kv_runtime::blocking::SimScheduler;
 use kv_storage::wal;
 use kv_storage::wal::Wal;

@@ -1,7 +1,7 @@
 //! `--join`, with a simulated clock and simulated disks.
 
 use kv_api::kvpb::Join;
-use kv_base::{Reason, Uptime};
+use kv_interfaces::{Reason, Uptime};
 use kv_runtime::blocking::SimScheduler;
 use kv_runtime::clock::Clock;
 use kv_storage::testing::sim_disk::SimDisk;

@@ -1,7 +1,7 @@
 //! Members without a log: when they found a cluster, wait or are admitted, and under which ID.
 
 use kv_api::etcdserverpb::MemberUpdateRequest;
-use kv_base::Reason;
+use kv_interfaces::Reason;
 use kv_storage::wal;
 use kv_storage::wal::Wal;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kv_api::release::FORMAT_LEVEL;
-use kv_base::tables::Memory;
+use kv_interfaces::tables::Memory;
 use kv_state::machine::Machine;
 use kv_storage::wal;
 use prost::Message;

@@ -37,8 +37,8 @@ use kv_api::etcdserverpb::{
 use kv_api::kvpb;
 use kv_api::kvpb::MemberChange;
 use kv_api::kvpb::member_change::Change;
-use kv_base::tables::{Batch as Writes, Table};
-use kv_base::{Fault, Reason};
+use kv_interfaces::tables::{Batch as Writes, Table};
+use kv_interfaces::{Fault, Reason};
 use kv_net::Url;
 use kv_runtime::supervisor::{Group, Supervisor};
 use kv_runtime::testing::wait::{inject_delay_async, retry, until};

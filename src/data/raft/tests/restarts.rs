@@ -1,6 +1,6 @@
 //! Restarts after a crash or a shutdown: acknowledged writes survive, and damage is detected.
 
-use kv_base::tables::View;
+use kv_interfaces::tables::View;
 use kv_storage::checkpoint::Writer;
 use kv_storage::testing::sim_disk::SimDisk;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kv_api::kvpb::{Attributes, ClusterMemberAttrSetRequest};
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 use kv_state::machine::snapshot;
 use kv_state::machine::snapshot::{ReadError, Status};
 
@@ -317,7 +317,7 @@ fn failed_restore_removes_only_its_own_files() {
             for dir in [&data_dir, &log] {
                 std::fs::write(dir.join("member.key"), "secret").expect("a file");
             }
-            Err(kv_base::Fault::Stopped("interrupted".into()).into())
+            Err(kv_interfaces::Fault::Stopped("interrupted".into()).into())
         });
 
         assert!(failed.is_err());

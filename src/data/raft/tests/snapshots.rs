@@ -1,7 +1,7 @@
 //! Sending and installing snapshots, which replace a member's whole state, also during reads.
 
 use bytes::BytesMut;
-use kv_base::disk_space::LOW_BYTES;
+use kv_interfaces::disk_space::LOW_BYTES;
 use kv_state::machine::snapshot;
 use kv_state::machine::snapshot::Export;
 use kv_state::mvcc::{HashScan, Progress};

@@ -5,7 +5,7 @@ use kv_api::authpb::permission::Type;
 use kv_api::authpb::{Permission, Role};
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest};
-use kv_base::tables::{Batch, Table};
+use kv_interfaces::tables::{Batch, Table};
 
 use super::{Auth, ROOT};
 

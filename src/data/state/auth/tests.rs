@@ -9,7 +9,7 @@ use kv_api::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
     AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
 };
-use kv_base::tables::Memory;
+use kv_interfaces::tables::Memory;
 
 use super::*;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 
 /// The number of random letters in a token. A dot and a log index follow them.
 pub const LETTERS: usize = 16;

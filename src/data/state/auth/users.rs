@@ -9,7 +9,7 @@ use kv_api::etcdserverpb::{
     AuthUserRevokeRoleRequest,
 };
 use kv_api::kvpb::UserRecord;
-use kv_base::tables::{Batch, Table};
+use kv_interfaces::tables::{Batch, Table};
 use parking_lot::Mutex;
 
 use super::{Auth, ROOT, User};

@@ -18,8 +18,8 @@ use kv_api::error::{ApiError, Error, Unlisted};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, DowngradeInfo, Member};
 use kv_api::kvpb::{AlarmRecord, ClusterRecord, MemberRecord, Membership};
-use kv_base::tables::{Batch, Table, View};
-use kv_base::{Fault, tables};
+use kv_interfaces::tables::{Batch, Table, View};
+use kv_interfaces::{Fault, tables};
 use prost::Message;
 
 /// The key in [`Table::Meta`] that stores the cluster version, the downgrade job and the incarnation.

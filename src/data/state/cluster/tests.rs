@@ -1,7 +1,7 @@
 //! Tests of member IDs, checks of membership changes, and alarms.
 
 use kv_api::kvpb::membership::{Config, Node};
-use kv_base::tables::Memory;
+use kv_interfaces::tables::Memory;
 
 use super::*;
 

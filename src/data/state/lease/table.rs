@@ -101,7 +101,7 @@ impl Leases {
         order.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// The records of [`Table::Leases`](kv_base::tables::Table::Leases), in the order of that table.
+    /// The records of [`Table::Leases`](kv_interfaces::tables::Table::Leases), in the order of that table.
     pub(crate) fn records(self) -> Vec<LeaseRecord> {
         let mut records = self.convert(|id, lease| lease.record(id));
         records.sort_unstable_by_key(|record| LeaseId(record.id).table_key());

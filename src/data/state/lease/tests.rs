@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use kv_base::tables::{Memory, Write};
+use kv_interfaces::tables::{Memory, Write};
 
 use super::*;
 

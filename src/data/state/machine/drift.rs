@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use kv_api::authpb::Role;
 use kv_api::kvpb::UserRecord;
-use kv_base::tables::{Batch, Table, Write};
+use kv_interfaces::tables::{Batch, Table, Write};
 use prost::Message;
 
 const KEYS: [u64; 3] = [

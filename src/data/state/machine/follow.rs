@@ -9,8 +9,8 @@ use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::fence::{Fence, Stage};
 use kv_api::kvpb::follow_request::Step;
 use kv_api::kvpb::{FollowChanges, FollowLeases, FollowRequest, Origin};
-use kv_base::Uptime;
-use kv_base::tables::Batch;
+use kv_interfaces::Uptime;
+use kv_interfaces::tables::Batch;
 
 use super::Machine;
 use crate::auth::ROOT;

@@ -5,8 +5,8 @@
 //! start from the same snapshot with the same member list have the same tables and the same state hash.
 
 use kv_api::kvpb::Membership;
-use kv_base::tables::{Batch, Table, View};
-use kv_base::{Fault, reason, tables};
+use kv_interfaces::tables::{Batch, Table, View};
+use kv_interfaces::{Fault, reason, tables};
 
 use super::drift::StateHash;
 use super::snapshot::Status;

@@ -40,8 +40,8 @@ use kv_api::kvpb::{
     Proposal,
 };
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::{Batch, Table, View};
-use kv_base::{Fault, Uptime, tables};
+use kv_interfaces::tables::{Batch, Table, View};
+use kv_interfaces::{Fault, Uptime, tables};
 use prost::Message;
 use snapshot::SmallTables;
 

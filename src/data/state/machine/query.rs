@@ -4,7 +4,7 @@ use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{
     AlarmMember, AlarmType, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, Member, StatusResponse,
 };
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 
 use super::Machine;
 use crate::lease::LeaseId;

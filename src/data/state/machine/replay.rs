@@ -7,8 +7,8 @@ use kv_api::error::Error;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmRequest, AlarmType};
 use kv_api::kvpb::{FollowChanges, LeaseRecord, Origin};
-use kv_base::tables::{Batch, View};
-use kv_base::{Uptime, tables};
+use kv_interfaces::tables::{Batch, View};
+use kv_interfaces::{Uptime, tables};
 
 use super::Machine;
 use super::drift::StateHash;

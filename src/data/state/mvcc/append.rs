@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use kv_api::error::Unlisted;
 use kv_api::kvpb::{FollowChanges, FollowRecord, Origin};
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::Batch;
+use kv_interfaces::tables::Batch;
 
 use super::index::{Handle, REVISION_LIMIT, Version};
 use super::record::Encoder;
@@ -143,7 +143,7 @@ fn may_follow(before: Option<Version>, next: Version) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use kv_base::tables::Memory;
+    use kv_interfaces::tables::Memory;
 
     use super::*;
 

@@ -17,8 +17,8 @@
 use std::ops::ControlFlow;
 
 use bytes::Buf;
-use kv_base::tables::View;
-use kv_base::{Fault, tables};
+use kv_interfaces::tables::View;
+use kv_interfaces::{Fault, tables};
 use prost::encoding::{decode_varint, encode_varint};
 
 use super::compact::Compactor;

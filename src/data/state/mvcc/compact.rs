@@ -21,8 +21,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kv_api::KeyRange;
 use kv_api::error::{ApiError, Error};
-use kv_base::tables::{Batch, Table, View};
-use kv_base::{Fault, tables};
+use kv_interfaces::tables::{Batch, Table, View};
+use kv_interfaces::{Fault, tables};
 
 use super::hash::{HashKv, HashScan};
 use super::pin::{Pin, Pins};

@@ -9,8 +9,8 @@ use std::ops::{ControlFlow, Range};
 use bytes::Bytes;
 use kv_api::KeyRange;
 use kv_api::error::{ApiError, Error};
-use kv_base::tables;
-use kv_base::tables::{Pair, View};
+use kv_interfaces::tables;
+use kv_interfaces::tables::{Pair, View};
 
 use super::pin::Pin;
 use super::record::Pages;

@@ -20,8 +20,8 @@ use std::collections::BTreeMap;
 use kv_api::error::Error;
 use kv_api::kvpb::Origin;
 use kv_api::kvpb::origin::Kind;
-use kv_base::tables;
-use kv_base::tables::View;
+use kv_interfaces::tables;
+use kv_interfaces::tables::View;
 use prost::Message;
 
 use super::{Pin, Revision, Store, record};
@@ -275,7 +275,7 @@ impl Timeline {
 #[cfg(test)]
 mod tests {
     use kv_api::etcdserverpb::{DeleteRangeRequest, PutRequest};
-    use kv_base::tables::{Batch, Memory};
+    use kv_interfaces::tables::{Batch, Memory};
 
     use super::*;
 

@@ -8,8 +8,8 @@ use bytes::{BufMut, Bytes};
 use kv_api::encoded::Encoded;
 use kv_api::etcdserverpb::{RangeResponse, ResponseHeader};
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::{Records, View};
-use kv_base::{Fault, tables};
+use kv_interfaces::tables::{Records, View};
+use kv_interfaces::{Fault, tables};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 

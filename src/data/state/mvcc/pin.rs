@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use kv_api::error::{ApiError, Error, Unlisted};
-use kv_base::Fault;
-use kv_base::tables::View;
+use kv_interfaces::Fault;
+use kv_interfaces::tables::View;
 use parking_lot::Mutex;
 
 /// Protects the versions that are visible at a revision, until it is dropped or a snapshot replaces the store.

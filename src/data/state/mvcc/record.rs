@@ -14,8 +14,8 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::{Budget, Pair, Records, Table, View};
-use kv_base::{Fault, tables};
+use kv_interfaces::tables::{Budget, Pair, Records, Table, View};
+use kv_interfaces::{Fault, tables};
 use prost::Message;
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
@@ -439,7 +439,7 @@ impl Pages {
 
 #[cfg(test)]
 mod tests {
-    use kv_base::tables::{Batch, Memory};
+    use kv_interfaces::tables::{Batch, Memory};
 
     use super::*;
 

@@ -5,8 +5,8 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_api::etcdserverpb::range_request::{SortOrder, SortTarget};
-use kv_base::tables;
-use kv_base::tables::View;
+use kv_interfaces::tables;
+use kv_interfaces::tables::View;
 
 use super::index::Version;
 use super::page::Page;

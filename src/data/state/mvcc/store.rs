@@ -19,8 +19,8 @@ use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
 #[cfg(any(test, feature = "testing"))]
 use kv_api::{error::Error, etcdserverpb::RangeResponse};
-use kv_base::tables::{Batch, Table, View};
-use kv_base::{Fault, tables};
+use kv_interfaces::tables::{Batch, Table, View};
+use kv_interfaces::{Fault, tables};
 use kv_metrics as metrics;
 
 use super::cache::Cache;

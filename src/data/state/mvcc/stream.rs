@@ -7,7 +7,7 @@ use kv_api::KeyRange;
 use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::{RangeRequest, ResponseHeader};
-use kv_base::tables::View;
+use kv_interfaces::tables::View;
 
 use super::page::Tail;
 use super::{RangeScan, Store, page};

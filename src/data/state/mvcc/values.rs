@@ -16,7 +16,7 @@ use kv_api::error::Error;
 use kv_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use kv_api::etcdserverpb::{Compare, PutRequest};
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::View;
+use kv_interfaces::tables::View;
 
 use super::index::Version;
 use super::{Pin, Revision, Store, record};

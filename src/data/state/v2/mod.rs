@@ -19,7 +19,7 @@
 //! | [`page`] | events and listings as JSON |
 //! | [`refusal`] | the errors of the v2 API |
 //!
-//! [`Table::V2`]: kv_base::tables::Table::V2
+//! [`Table::V2`]: kv_interfaces::tables::Table::V2
 
 pub(crate) mod history;
 pub(crate) mod nodes;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kv_api::kvpb::{V2Action, V2Request};
-use kv_base::tables::{Batch, Memory};
+use kv_interfaces::tables::{Batch, Memory};
 use parking_lot::Mutex;
 
 use super::*;
@@ -361,7 +361,7 @@ fn unused_store_writes_nothing() {
     assert_eq!(world.expire(), 0);
     world.run("delete /a");
     world.run("get /");
-    let table = kv_base::tables::whole_table(&world.engine, kv_base::tables::Table::V2);
+    let table = kv_interfaces::tables::whole_table(&world.engine, kv_interfaces::tables::Table::V2);
     assert!(table.expect("readable").is_empty());
 }
 

@@ -15,8 +15,8 @@ use std::vec;
 
 use bytes::Bytes;
 use kv_api::kvpb::{V2Action, V2Event, V2Node, V2Request};
-use kv_base::tables::{Batch, Pair, Table, View};
-use kv_base::{Fault, tables};
+use kv_interfaces::tables::{Batch, Pair, Table, View};
+use kv_interfaces::{Fault, tables};
 use kv_metrics as metrics;
 use prost::Message;
 

@@ -22,8 +22,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
-use kv_base::Fault;
-use kv_base::tables::{Budget, Pair, Records, Result, Table, View};
+use kv_interfaces::Fault;
+use kv_interfaces::tables::{Budget, Pair, Records, Result, Table, View};
 
 use super::Options;
 use super::format::{self, FORMAT, check_format};

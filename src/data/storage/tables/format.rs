@@ -5,8 +5,8 @@
 
 use std::path::Path;
 
-use kv_base::Fault;
-use kv_base::tables::Result;
+use kv_interfaces::Fault;
+use kv_interfaces::tables::Result;
 
 use super::DB;
 use super::successor::READY;

@@ -5,7 +5,7 @@ use std::mem;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use kv_base::tables::{Batch, Table, Write};
+use kv_interfaces::tables::{Batch, Table, Write};
 
 /// Approximate memory overhead of a map entry, without its key and value.
 const ENTRY_BYTES: usize = 96;

@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_base::Fault;
-use kv_base::tables::{Budget, Pair, Result};
+use kv_interfaces::Fault;
+use kv_interfaces::tables::{Budget, Pair, Result};
 
 use super::segment::{Block, Entry, KEY_BYTES, Key, Segment};
 
@@ -84,7 +84,7 @@ impl History {
         }))
     }
 
-    /// See [`View::scan_page`](kv_base::tables::View::scan_page). `value` takes a record's value from its block.
+    /// See [`View::scan_page`](kv_interfaces::tables::View::scan_page). `value` takes a record's value from its block.
     pub(super) fn scan(
         &self,
         from: &[u8],

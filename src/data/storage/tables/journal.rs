@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::{Buf, BufMut};
 use crc32c::{crc32c, crc32c_append};
-use kv_base::tables::Result;
+use kv_interfaces::tables::Result;
 
 use super::segment::damaged;
 use crate::disk::{STEP_BYTES, SoleHandle};

@@ -23,8 +23,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_base::tables::{Batch, Budget, Pair, Records, Result, Table, View};
-use kv_base::{Fault, disk_space};
+use kv_interfaces::tables::{Batch, Budget, Pair, Records, Result, Table, View};
+use kv_interfaces::{Fault, disk_space};
 use kv_metrics as metrics;
 use kv_runtime::{Worker, process_memory};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kv_base::tables::{Batch, Result, Table};
+use kv_interfaces::tables::{Batch, Result, Table};
 
 use super::files::{JOURNAL, SEGMENT, SPARE, decode_blocks, path_of};
 use super::journal::{Rows, intact_start};

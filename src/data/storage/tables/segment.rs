@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use crc32c::{crc32c, crc32c_append};
-use kv_base::Fault;
-use kv_base::tables::Result;
+use kv_interfaces::Fault;
+use kv_interfaces::tables::Result;
 
 use crate::disk::SoleHandle;
 

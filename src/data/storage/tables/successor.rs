@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kv_base::tables::Result;
+use kv_interfaces::tables::Result;
 
 use crate::checkpoint;
 use crate::disk::{Disk, is_missing, remove_if_there};
@@ -159,7 +159,7 @@ pub fn forget(disk: &dyn Disk, dir: &Path) -> Result<()> {
 mod tests {
     use std::time::Duration;
 
-    use kv_base::tables::{Batch, Table, View};
+    use kv_interfaces::tables::{Batch, Table, View};
     use kv_runtime::blocking::SimScheduler;
 
     use super::*;

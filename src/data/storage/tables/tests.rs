@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::mpsc;
 
 use fastrand::Rng;
-use kv_base::tables::{Memory, whole_table};
+use kv_interfaces::tables::{Memory, whole_table};
 use kv_runtime::blocking::SimScheduler;
 use kv_runtime::testing::seed::test_seed;
 use kv_runtime::testing::wait::block_until;

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_base::tables::Result;
+use kv_interfaces::tables::Result;
 use parking_lot::{Mutex, RwLock};
 
 use super::record::{Location, Record, decode_frame, span, strip};

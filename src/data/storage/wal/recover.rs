@@ -24,8 +24,8 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
-use kv_base::Fault;
-use kv_base::tables::Result;
+use kv_interfaces::Fault;
+use kv_interfaces::tables::Result;
 
 use super::index::{Index, SegmentFile, Slot, State};
 use super::record::{

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use kv_base::Fault;
-use kv_base::tables::Result;
+use kv_interfaces::Fault;
+use kv_interfaces::tables::Result;
 
 use super::record::{Record, SECTOR, Sector, classify};
 use super::segment::parse_name;

@@ -13,8 +13,8 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kv_base::Fault;
-use kv_base::tables::Result;
+use kv_interfaces::Fault;
+use kv_interfaces::tables::Result;
 
 use super::Position;
 use super::record::{BODY, Group, Record, SECTOR, Sector, classify, seal_sector};

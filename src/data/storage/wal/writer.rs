@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_base::Fault;
-use kv_base::tables::Result;
+use kv_interfaces::Fault;
+use kv_interfaces::tables::Result;
 use kv_metrics as metrics;
 use kv_runtime::Worker;
 use kv_text as text;

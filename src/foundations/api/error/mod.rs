@@ -11,7 +11,7 @@ pub use catalogue::{
     ApiError, DUPLICATE_WATCH, Detailed, EMPTY_RANGE, StatusKind, Unlisted, plain_reason, reason,
     received_status, without_prefix,
 };
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use tonic::{Code, Status};
 
 /// The names of the gRPC status codes as Go prints them, indexed by code.
@@ -80,7 +80,7 @@ impl Succeeded {
     }
 }
 
-kv_base::conversions! {
+kv_interfaces::conversions! {
     Error:
     |refusal: Unlisted| Error::Status(Box::new(refusal.into())),
     |refusal: Detailed| Error::Status(Box::new(refusal.into())),

@@ -293,7 +293,7 @@ impl tracing::Subscriber for Writer {
 
 /// Returns the `logger` field of a log line: `raft` for the consensus code, as in etcd, and otherwise none.
 fn logger(target: &str) -> Option<&'static str> {
-    let crates = ["openraft", "kv_raft", "kv_service"];
+    let crates = ["openraft", "kv_raft", "kv_requests"];
     let consensus = crates.iter().any(|name| target.starts_with(name));
     consensus.then_some("raft")
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 
 use crate::clock::Clock;
 

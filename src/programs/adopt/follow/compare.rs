@@ -3,7 +3,7 @@
 use kv_api::etcdserverpb::{HashKvRequest, RangeRequest};
 use kv_client::Keys;
 use kv_cmdline::terminal::escaped;
-use kv_online::side::{Result, Side, Stop};
+use kv_context::side::{Result, Side, Stop};
 use prost::Message;
 
 /// The target size of one page of compared keys. etcd counts all later keys for each page, so small pages are slow.

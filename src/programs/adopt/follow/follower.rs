@@ -19,7 +19,7 @@ use kv_api::kvpb::{
 use kv_api::mvccpb::KeyValue;
 use kv_client::{Cause, Watcher};
 use kv_cmdline::{Failure, Voice, progress};
-use kv_online::side::{Result, Side, Stop, WATCH_TIMEOUT};
+use kv_context::side::{Result, Side, Stop, WATCH_TIMEOUT};
 use kv_output::Reporter;
 use kv_state::machine::follow::PROVISIONAL_TTL;
 use prost::Message;

@@ -18,7 +18,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::mvccpb::KeyValue;
 use kv_client::{Config, Keys, concurrency};
-use kv_online::side::{Result, Side, Stop};
+use kv_context::side::{Result, Side, Stop};
 use kv_runtime::task;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;

@@ -11,10 +11,10 @@ use std::time::Duration;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_api::kvpb::{FollowChanges, LeaseRecord};
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::{Batch, Memory};
 use kv_client::history::Point;
-use kv_offline::database::Database;
-use kv_offline::scratch::Scratch;
+use kv_interfaces::tables::{Batch, Memory};
+use kv_snapshot_files::database::Database;
+use kv_snapshot_files::scratch::Scratch;
 use kv_state::lease::LeaseId;
 use kv_state::machine::Machine;
 use kv_state::machine::replay::Replay;
@@ -112,7 +112,7 @@ fn save(entries: &[Entry], compacted: i64, is_for_etcd: bool, path: &Path) {
             replay.compact(&mut commit).unwrap();
         }
     }
-    kv_offline::saved::write_snapshot(replay.machine(), &tables, is_for_etcd, path).unwrap();
+    kv_snapshot_files::saved::write_snapshot(replay.machine(), &tables, is_for_etcd, path).unwrap();
 }
 
 struct Fixture {

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 use std::{env, fs};
 
-use kv_base::Reason;
 use kv_cmdline::Failure;
+use kv_interfaces::Reason;
 use kv_text::{format_duration, go};
 use serde_json::{Value, json};
 

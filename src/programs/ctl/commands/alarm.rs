@@ -6,7 +6,7 @@ use kv_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
 use kv_api::fence::Fence;
 use kv_cmdline::Column::{Name, State};
 use kv_cmdline::{Failure, Format, Table, Voice};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::{JsonStyle, Page, Render};
 use prost::Message;
 use serde_json::Value;

@@ -7,7 +7,7 @@ use kv_api::etcdserverpb::{
     AuthUserGrantRoleRequest,
 };
 use kv_cmdline::{Failure, Voice};
-use kv_online::Context;
+use kv_context::Context;
 use serde_json::json;
 
 use crate::done::Summary;

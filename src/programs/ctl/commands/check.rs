@@ -12,7 +12,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_client::{Client, Endpoint, prefix_end};
 use kv_cmdline::{Exit, Failure, Voice, progress};
-use kv_online::Context;
+use kv_context::Context;
 use kv_runtime::{interrupt, task};
 use kv_text::{go, quote_bytes_for_shell};
 use parking_lot::Mutex;

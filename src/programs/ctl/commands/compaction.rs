@@ -8,7 +8,7 @@ use kv_api::etcdserverpb::{CompactionRequest, StatusResponse};
 use kv_api::kvpb::RevisionAtRequest;
 use kv_client::Client;
 use kv_cmdline::{Failure, Voice, progress};
-use kv_online::Context;
+use kv_context::Context;
 use kv_text::go;
 use serde_json::json;
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 use clap::Args;
 use kv_client::Client;
 use kv_cmdline::Failure;
+use kv_context::Context;
 use kv_net::{Bound, Url};
-use kv_online::Context;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 

@@ -4,7 +4,7 @@ use clap::Args;
 use kv_api::etcdserverpb::DefragmentRequest;
 use kv_client::Client;
 use kv_cmdline::Failure;
-use kv_online::Context;
+use kv_context::Context;
 use kv_text::format_duration;
 use serde_json::json;
 

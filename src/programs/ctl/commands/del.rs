@@ -10,7 +10,7 @@ use kv_api::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, RangeRequest
 use kv_client::history::Keys;
 use kv_cmdline::terminal::escaped;
 use kv_cmdline::{Failure, Format, OWN, progress};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::{JsonStyle, Page, Render};
 use kv_text::counted;
 use kv_text::go;

@@ -4,8 +4,8 @@ use clap::Args;
 use kv_cmdline::Column::{Name, State, Text};
 use kv_cmdline::terminal::{Colour, Terminal};
 use kv_cmdline::{Failure, Format, Table, progress, terminal};
+use kv_context::Context;
 use kv_doctor::{Cluster, Finding, Level};
-use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use serde_json::Value;
 

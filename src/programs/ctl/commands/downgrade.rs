@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use kv_api::etcdserverpb::DowngradeRequest;
 use kv_api::etcdserverpb::downgrade_request::DowngradeAction;
 use kv_cmdline::Failure;
-use kv_online::Context;
+use kv_context::Context;
 
 use crate::done::Summary;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use kv_client::{Observer, Session};
 use kv_cmdline::Failure;
-use kv_online::Context;
+use kv_context::Context;
 
 use crate::commands::lock::StopSignals;
 

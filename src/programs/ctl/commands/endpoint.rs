@@ -9,11 +9,11 @@ use kv_api::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, HashKvRequest, HashKvResponse, MemberListRequest,
     StatusRequest, StatusResponse,
 };
-use kv_base::disk_space;
 use kv_client::{Client, Config, lists_proxies};
 use kv_cmdline::{Exit, Failure, Format, Grid, Voice, progress};
+use kv_context::Context;
 use kv_doctor::{Cluster, Depth, MemberProbe, Scope, Survey};
-use kv_online::Context;
+use kv_interfaces::disk_space;
 use kv_output::{JsonStyle, Page, Render, list_or_null};
 use kv_runtime::task;
 use kv_text::{format_duration, go};
@@ -171,7 +171,7 @@ async fn survey(
     }
     for node in &cluster.nodes {
         if let Some(reason) = node.distrust {
-            kv_online::warn_of_distrust(&node.endpoint, reason);
+            kv_context::warn_of_distrust(&node.endpoint, reason);
         }
     }
     Ok(cluster)

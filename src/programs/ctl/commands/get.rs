@@ -9,7 +9,7 @@ use kv_api::etcdserverpb::{RangeRequest, RangeResponse};
 use kv_client::history::{Keys, revision_at};
 use kv_cmdline::definition::EXPECTED;
 use kv_cmdline::{Column, Failure, Format, OWN, Table};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::{JsonStyle, Page, Render};
 use kv_text::go;
 use serde_json::Value;

@@ -7,7 +7,7 @@ use clap::Args;
 use kv_api::etcdserverpb::{RangeRequest, RangeResponse};
 use kv_client::history;
 use kv_cmdline::{Failure, Format};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::{JsonStyle, Page, Render};
 use serde_json::Value;
 

@@ -15,7 +15,7 @@ use kv_api::etcdserverpb::{
 use kv_client::Client;
 use kv_cmdline::Column::{Name, Number, Text};
 use kv_cmdline::{Exit, Failure, Format, Table, Voice};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::{CONCURRENT_REQUESTS, JsonStyle, Page, Render, list_or_null};
 use kv_text::units::Unit;
 use kv_text::{format_duration, go};

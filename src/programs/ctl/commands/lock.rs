@@ -8,7 +8,7 @@ use clap::Args;
 use kv_api::etcdserverpb::RangeResponse;
 use kv_client::{Error, QueueEntry, Session};
 use kv_cmdline::{Exit, Failure, Voice, progress};
-use kv_online::Context;
+use kv_context::Context;
 use kv_runtime::interrupt::{self, LastStep};
 use kv_runtime::os;
 use kv_runtime::signals::Signals;

@@ -12,8 +12,8 @@ use kv_api::mvccpb::event::EventType;
 use kv_client::history::Keys;
 use kv_client::{Client, Kv};
 use kv_cmdline::{Exit, Failure, Voice, progress, suggestion};
+use kv_context::{Context, login};
 use kv_net::{Dialer, tls};
-use kv_online::{Context, login};
 
 use crate::arguments::text;
 use crate::commands::keys::next_page;

@@ -9,8 +9,8 @@ use kv_api::etcdserverpb::{
 };
 use kv_client::lists_proxies;
 use kv_cmdline::{Failure, Format, Grid, Voice};
+use kv_context::Context;
 use kv_net::Url;
-use kv_online::Context;
 use kv_output::{JsonStyle, Page, Render};
 use kv_text::go;
 use prost::Message;

@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use clap::Args;
 use kv_api::etcdserverpb::{MoveLeaderRequest, StatusRequest};
 use kv_cmdline::{Failure, Voice};
+use kv_context::Context;
 use kv_doctor::Cluster;
-use kv_online::Context;
 
 use crate::commands::member::member_id;
 use crate::done::Summary;

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use kv_cmdline::{Failure, help};
-use kv_online::Context;
+use kv_context::Context;
 
 /// List the flags that every command accepts
 #[derive(Debug, Args)]

@@ -9,7 +9,7 @@ use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{LeaseGrantRequest, PutRequest, PutResponse};
 use kv_cmdline::definition::EXPECTED;
 use kv_cmdline::{Failure, OWN, progress};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::{JsonStyle, Page, Render};
 use kv_text::units::parse_duration;
 use kv_text::{go, human_size};

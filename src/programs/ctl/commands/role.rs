@@ -15,7 +15,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_client::prefix_end;
 use kv_cmdline::{Column, Failure, Table};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::{CONCURRENT_REQUESTS, JsonStyle, Page, Render};
 use kv_text::go;
 use prost::Message;

@@ -14,7 +14,7 @@ use kv_api::etcdserverpb::response_op::Response;
 use kv_api::etcdserverpb::{Compare, RequestOp, ResponseOp, TxnRequest, TxnResponse};
 use kv_client::history::Keys;
 use kv_cmdline::{Failure, Voice, help, parse};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::{JsonStyle, Page, Render};
 use kv_text::go;
 use prost::Message;

@@ -8,7 +8,7 @@ use kv_api::authpb::UserAddOptions;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::*;
 use kv_cmdline::{Column, Failure, Table};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::CONCURRENT_REQUESTS;
 
 use crate::arguments::text;

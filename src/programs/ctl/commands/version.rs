@@ -2,7 +2,7 @@
 
 use clap::Args;
 use kv_cmdline::{Failure, Voice};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::print_version;
 
 /// Print the release and the API that this client is compatible with

@@ -16,7 +16,7 @@ use complete::Completer;
 use kv_cmdline::modes::SavedModes;
 use kv_cmdline::parse::Line;
 use kv_cmdline::{Failure, parse};
-use kv_online::Context;
+use kv_context::Context;
 use kv_runtime::interrupt::LastStep;
 use rustix::termios::LocalModes;
 use rustyline::error::ReadlineError;

@@ -11,8 +11,8 @@ use http_body_util::{BodyExt, Full};
 use kv_client::Cause;
 use kv_client::discover;
 use kv_cmdline::{Exit, Failure};
+use kv_context::variable_name;
 use kv_net::{Address, Dialer, Scheme, Target, tls};
-use kv_online::variable_name;
 use kv_text::go;
 use serde::{Deserialize, Serialize};
 

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use kv_base::os_text;
 use kv_cmdline::Failure;
+use kv_interfaces::os_text;
 use kv_text::go;
 use tokio::process::Command;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 
-use kv_base::{Reason, reason};
+use kv_interfaces::{Reason, reason};
 use kv_net::Url;
 use kv_text::go;
 

@@ -1,7 +1,7 @@
 //! Validates combinations of flags, and collects warnings for the operator.
 
-use kv_base::{LocalCause, Reason};
 use kv_cmdline::Voice;
+use kv_interfaces::{LocalCause, Reason};
 use kv_net::Url;
 
 use super::convert::BCRYPT_COSTS;

@@ -9,8 +9,8 @@
 use std::fs;
 use std::path::Path;
 
-use kv_base::{Reason, reason};
 use kv_cmdline::parse::closest;
+use kv_interfaces::{Reason, reason};
 use kv_text::go;
 use serde_json::Value as Json;
 use tracing::warn;

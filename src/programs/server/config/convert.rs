@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kv_base::Reason;
+use kv_interfaces::Reason;
 use kv_net::tls;
 use kv_raft::InitialCluster;
 use kv_state::machine::command::Quota;

@@ -38,7 +38,7 @@ use std::ops::Deref;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kv_base::Reason;
+use kv_interfaces::Reason;
 use kv_net::{Settings, Url, tls};
 use kv_raft::InitialCluster;
 use kv_runtime::threads;

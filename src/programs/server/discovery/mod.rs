@@ -14,7 +14,7 @@ mod v3;
 
 use std::time::Duration;
 
-use kv_base::{Fault, Reason};
+use kv_interfaces::{Fault, Reason};
 use kv_net::Url;
 use kv_raft::InitialCluster;
 use kv_state::cluster;
@@ -38,7 +38,7 @@ pub(crate) enum Refusal {
     Other(Reason),
 }
 
-kv_base::conversions! {
+kv_interfaces::conversions! {
     Refusal:
     |reason: Reason| Refusal::Other(reason),
     |text: String| Refusal::Other(text.into()),

@@ -2,8 +2,8 @@
 
 use kv_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kv_api::etcdserverpb::{PutRequest, RangeRequest};
-use kv_base::Reason;
 use kv_client::{Client, Keepalive, Keys};
+use kv_interfaces::Reason;
 use kv_net::{Dialer, tls};
 
 use super::{Failure, OwnEntry, cluster_of, read_size, unregistered};

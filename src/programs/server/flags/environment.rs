@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kv_base::Reason;
+use kv_interfaces::Reason;
 use kv_text::{go, secrets};
 
 use super::former::FORMER;

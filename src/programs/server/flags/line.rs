@@ -1,8 +1,8 @@
 //! Parses the command line with the syntax and error messages of Go's `flag` package.
 
-use kv_base::{Reason, reason};
 use kv_cmdline::GoFlag;
 use kv_cmdline::parse::closest;
+use kv_interfaces::{Reason, reason};
 use kv_text::go;
 
 use super::{FLAGS, FlagValues, FoundFlag, Kind};
@@ -187,7 +187,7 @@ pub(crate) mod tests {
         for (line, message) in cases {
             let cause = message
                 .contains("URL scheme")
-                .then_some(kv_base::LocalCause::UrlScheme);
+                .then_some(kv_interfaces::LocalCause::UrlScheme);
             assert_eq!(
                 parse(&words(line)).err(),
                 Some(Refusal::Syntax(Reason::new(cause, message))),

@@ -3,7 +3,7 @@
 //! It is not in the flag table, because `etcd` does not have it, and because it must have no variable: Kubernetes sets
 //! `ETCD_PORT` for a service named etcd.
 
-use kv_base::reason;
+use kv_interfaces::reason;
 
 use super::line::parse_with_units;
 use super::{Refusal, Request};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kv_base::{Reason, reason};
+use kv_interfaces::{Reason, reason};
 use kv_net::Url;
 use kv_text as text;
 use kv_text::go;

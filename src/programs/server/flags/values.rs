@@ -1,6 +1,6 @@
 //! Sets flags by their current or former names.
 
-use kv_base::Reason;
+use kv_interfaces::Reason;
 use kv_text::units::Unit;
 
 use super::former::{FORMER, Former, Now};

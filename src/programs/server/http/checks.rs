@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use http::{Response, StatusCode};
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::AlarmType;
-use kv_base::disk_space;
+use kv_interfaces::disk_space;
 use kv_metrics as metrics;
 use kv_raft::Stall;
 use tracing::{debug, warn};

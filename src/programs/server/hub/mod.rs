@@ -22,7 +22,7 @@ use futures_util::future::OptionFuture;
 use kv_api::KeyRange;
 use kv_api::error::{ApiError, reason};
 use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest};
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use kv_overload::{Account, BUDGET, Charge};
 use kv_raft::{AppliedChange, Node, PastEvents, Tail};
 use kv_runtime::blocking::blocking_if;
@@ -100,7 +100,7 @@ enum Command {
 struct CreateRequest {
     request: WatchCreateRequest,
     who: Who,
-    /// A watch without a start revision reports the writes after this revision. See [`kv_service::DataService::watch_start`].
+    /// A watch without a start revision reports the writes after this revision. See [`kv_requests::DataService::watch_start`].
     arrival_revision: i64,
     /// The charge for the watch. It also covers the request in the hub's queue.
     charge: Charge,

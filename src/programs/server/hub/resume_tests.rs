@@ -10,8 +10,8 @@ use kv_api::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, TxnRequest, WatchResponse,
 };
 use kv_raft::testing::cluster::install_snapshot;
+use kv_requests::DataService;
 use kv_runtime::testing::seed::seeds;
-use kv_service::DataService;
 use kv_state::auth::Caller;
 use kv_state::machine::Command;
 use kv_state::mvcc::{EventType, Progress};

@@ -8,14 +8,14 @@ use kv_api::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, WatchResponse,
 };
 use kv_api::kvpb::LeaseExpireRequest;
-use kv_base::tables::{Table, View};
+use kv_interfaces::tables::{Table, View};
 use kv_net::rpc::shared_bytes::Joined;
 use kv_overload::Kind;
 use kv_overload::testing::accounts;
 use kv_raft::testing::Held;
+use kv_requests::DataService;
 use kv_runtime::blocking::blocking;
 use kv_runtime::testing::wait::until;
-use kv_service::DataService;
 use kv_state::auth::Caller;
 use kv_state::lease::LeaseId;
 use kv_state::machine::Command;

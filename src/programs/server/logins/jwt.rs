@@ -13,7 +13,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use kv_api::error::{Error, Unlisted};
-use kv_base::Reason;
+use kv_interfaces::Reason;
 use kv_overload::{Account, convert};
 use kv_state::auth::{Identity, Who};
 use kv_text::go;

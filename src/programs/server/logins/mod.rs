@@ -7,7 +7,7 @@ mod signing;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use kv_base::Reason;
+use kv_interfaces::Reason;
 use kv_state::auth::tokens;
 
 use self::jwt::Jwt;

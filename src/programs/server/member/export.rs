@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_api::error::{ApiError, Error};
-use kv_base::tables::View;
 use kv_etcd_files::export::{Database, has_v2_data};
+use kv_interfaces::tables::View;
 use kv_overload::{Account, Charge, Workers};
 use kv_runtime::blocking::blocking;
 use kv_runtime::task::{Task, spawn};
@@ -151,7 +151,7 @@ async fn give_up_slow(export: Arc<Mutex<Export>>, is_urgent: impl Fn() -> bool) 
 
 #[cfg(test)]
 mod tests {
-    use kv_base::tables::Memory;
+    use kv_interfaces::tables::Memory;
     use kv_state::machine::Machine;
     use tonic::Status;
 

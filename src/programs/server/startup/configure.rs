@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use kv_base::{Fault, RECOVER_LOSS, Reason};
 use kv_cmdline::Voice;
+use kv_interfaces::{Fault, RECOVER_LOSS, Reason};
 use kv_runtime::telemetry::raw;
 use kv_runtime::{process_memory, telemetry};
 use tracing::{info, warn};

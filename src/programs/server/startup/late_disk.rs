@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kv_base::Fault;
 use kv_etcd_files::dirs;
+use kv_interfaces::Fault;
 use kv_runtime::blocking::blocking;
 use kv_runtime::os::Mounts;
 use kv_storage::disk::RealDisk;

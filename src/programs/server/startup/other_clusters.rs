@@ -5,7 +5,7 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use kv_metrics as metrics;
 use kv_net::Url;
 use kv_raft::admission::{Proof, Reply, Roster, Ruling, Source, Standing};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all, try_join_all};
 use kv_api::etcdserverpb::Member;
-use kv_base::{Fault, Reason, reason};
+use kv_interfaces::{Fault, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Bound, Url};
 use kv_raft::admission::{KnownMember, Newcomer, PeerPort, Proof, Reply, Ruling, Source, Standing};

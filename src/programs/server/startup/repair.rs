@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use kv_raft::Node;
 use kv_raft::admission::PeerPort;
 use kv_raft::repair::{REMEDY, Repair};

@@ -7,15 +7,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kv_api::error::{ApiError, Error};
-use kv_base::{Fault, reason};
+use kv_interfaces::{Fault, reason};
 use kv_net::{Bound, Settings, Url};
 use kv_raft::Node;
+use kv_requests::DataService;
 use kv_runtime::notify_init;
 use kv_runtime::signals::ShutdownCause;
 use kv_runtime::supervisor::{Group, Tasks};
 use kv_runtime::task::Tracker;
 use kv_runtime::telemetry::raw;
-use kv_service::DataService;
 use tokio::sync::watch;
 use tracing::{info, warn};
 

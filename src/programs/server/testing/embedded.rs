@@ -3,9 +3,9 @@
 use std::future::Future;
 use std::sync::Arc;
 
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use kv_raft::Node;
-use kv_service::DataService;
+use kv_requests::DataService;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::config::Config;

@@ -9,7 +9,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kv_base::{Fault, LocalCause, Reason, tables};
+use kv_interfaces::{Fault, LocalCause, Reason, tables};
 use kv_storage::disk::Disk;
 use kv_storage::tables::{check_format, successor};
 use kv_storage::{disk, wal};

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use kv_api::error::ApiError;
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{Greeting, LogId, PeerRequest, PeerResponse, Refusal};
-use kv_base::Reason;
+use kv_interfaces::Reason;
 use kv_runtime::clock::Clock;
 use kv_storage::testing::sim_disk::SimDisk;
 use parking_lot::Mutex;
@@ -205,8 +205,8 @@ async fn identify<'a>(
     };
     struct Stopped(i64);
     impl Clock for Stopped {
-        fn uptime(&self) -> kv_base::Uptime {
-            kv_base::Uptime::default()
+        fn uptime(&self) -> kv_interfaces::Uptime {
+            kv_interfaces::Uptime::default()
         }
 
         fn wall_ms(&self) -> i64 {

@@ -16,7 +16,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use kv_api::kvpb::{LogId, Pong};
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 
 use super::election::MAX_LAG_ENTRIES;
 use crate::role::Leadership;

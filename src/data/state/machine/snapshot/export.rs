@@ -11,8 +11,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use kv_api::error::{Error, Unlisted};
 use kv_api::kvpb::{LeaseRecord, SnapshotHeader};
 use kv_api::snapshot::BLOCK_BYTES;
-use kv_base::Fault;
-use kv_base::tables::{Budget, Pair, Table, View};
+use kv_interfaces::Fault;
+use kv_interfaces::tables::{Budget, Pair, Table, View};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 

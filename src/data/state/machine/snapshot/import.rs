@@ -3,8 +3,8 @@
 use bytes::{Buf, Bytes, BytesMut};
 use kv_api::kvpb::SnapshotHeader;
 use kv_api::snapshot::BLOCK_BYTES;
-use kv_base::tables::{Batch, Table};
-use kv_base::{Fault, tables};
+use kv_interfaces::tables::{Batch, Table};
+use kv_interfaces::{Fault, tables};
 use prost::Message;
 use prost::encoding::decode_varint;
 

@@ -19,8 +19,8 @@ use std::io;
 pub use export::{Export, Format, Walk};
 pub use import::Import;
 use kv_api::snapshot::MAGIC;
-use kv_base::tables::{Batch, Table};
-use kv_base::{Fault, Reason, tables};
+use kv_interfaces::tables::{Batch, Table};
+use kv_interfaces::{Fault, Reason, tables};
 pub(super) use small::SmallTables;
 
 use crate::mvcc::Store;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_base::tables;
-use kv_base::tables::{Batch, Pair, Table, View, Write};
+use kv_interfaces::tables;
+use kv_interfaces::tables::{Batch, Pair, Table, View, Write};
 
 use super::SMALL_TABLES;
 

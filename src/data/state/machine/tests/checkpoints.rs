@@ -7,7 +7,7 @@ use kv_api::etcdserverpb::{
     RangeRequest, RequestOp, TxnRequest,
 };
 use kv_api::kvpb::Origin;
-use kv_base::tables::{Batch, Memory, Pair, Table, View};
+use kv_interfaces::tables::{Batch, Memory, Pair, Table, View};
 
 use crate::lease::LeaseId;
 use crate::machine::{Command, Context, Machine, Options, command};

@@ -24,8 +24,8 @@ use kv_api::kvpb::{
     Proposal, V2Action, V2Request,
 };
 use kv_api::snapshot::BLOCK_BYTES;
-use kv_base::Uptime;
-use kv_base::tables::{Batch, Budget, Memory, Pair, Table, View};
+use kv_interfaces::Uptime;
+use kv_interfaces::tables::{Batch, Budget, Memory, Pair, Table, View};
 use kv_runtime::testing::transcript;
 
 use crate::auth::Who;
@@ -1094,7 +1094,7 @@ fn snapshot_chunks_stay_small_when_value_sizes_jump() {
 struct WithoutTree<'a>(&'a Memory);
 
 impl View for WithoutTree<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> kv_base::tables::Result<Option<bytes::Bytes>> {
+    fn get(&self, table: Table, key: &[u8]) -> kv_interfaces::tables::Result<Option<bytes::Bytes>> {
         self.0.get(table, key)
     }
 
@@ -1104,7 +1104,7 @@ impl View for WithoutTree<'_> {
         from: &[u8],
         to: Option<&[u8]>,
         budget: Budget,
-    ) -> kv_base::tables::Result<Vec<Pair>> {
+    ) -> kv_interfaces::tables::Result<Vec<Pair>> {
         assert_ne!(table, Table::V2, "this takes as long as there are keys");
         self.0.scan_page(table, from, to, budget)
     }

@@ -12,7 +12,7 @@ use kv_api::encoded::{Encoded, LONGEST_BYTES, too_long};
 use kv_api::error::{ApiError, Error, Unlisted};
 use kv_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kv_api::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
-use kv_base::tables::View;
+use kv_interfaces::tables::View;
 use kv_metrics as metrics;
 
 use super::cache::Cache;

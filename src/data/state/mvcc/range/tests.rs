@@ -5,8 +5,8 @@ use std::cell::Cell;
 use bytes::Bytes;
 use kv_api::etcdserverpb::PutRequest;
 use kv_api::kvpb::Origin;
-use kv_base::tables;
-use kv_base::tables::{Batch, Budget, Memory, Pair, Table};
+use kv_interfaces::tables;
+use kv_interfaces::tables::{Batch, Budget, Memory, Pair, Table};
 use prost::Message;
 
 use super::*;

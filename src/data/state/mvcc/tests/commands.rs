@@ -17,7 +17,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::{Batch, Memory, Table, View};
+use kv_interfaces::tables::{Batch, Memory, Table, View};
 use kv_runtime::testing::transcript;
 
 use super::line::{Line, unescape};

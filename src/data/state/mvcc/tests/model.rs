@@ -18,7 +18,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::{Batch, Memory, Table, View};
+use kv_interfaces::tables::{Batch, Memory, Table, View};
 use prost::Message;
 
 use crate::mvcc::txn::Fill;
@@ -926,7 +926,7 @@ impl Run {
 fn copy(tables: &Memory) -> Memory {
     let copy = Memory::default();
     for table in [Table::Meta, Table::Revisions] {
-        let mut batch = kv_base::tables::Batch::default();
+        let mut batch = kv_interfaces::tables::Batch::default();
         let pairs = tables.scan(table, b"", None, usize::MAX);
         for (key, value) in pairs.expect("readable") {
             batch.put(table, key, value);

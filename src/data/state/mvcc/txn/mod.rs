@@ -19,7 +19,7 @@ use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
 use kv_api::txn::MAX_DEPTH;
 use kv_api::{KeyRange, KeyRanges, first_within};
-use kv_base::tables::Batch;
+use kv_interfaces::tables::Batch;
 use kv_metrics as metrics;
 
 use super::index::Version;

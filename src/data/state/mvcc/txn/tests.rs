@@ -1,7 +1,7 @@
 //! Tests of the checks and costs of transactions.
 
 use kv_api::error::Error;
-use kv_base::tables::Memory;
+use kv_interfaces::tables::Memory;
 
 use super::*;
 use crate::mvcc::Found;

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use fastrand::Rng;
-use kv_base::Fault;
-use kv_base::tables::Result;
+use kv_interfaces::Fault;
+use kv_interfaces::tables::Result;
 use parking_lot::{Mutex, MutexGuard};
 
 use self::survival::{CrashOutcome, Name, Node, Rename, surviving_names};

@@ -15,7 +15,7 @@ use kv_client::Client;
 use kv_client::history::{Keys, bounds};
 use kv_cmdline::complete::keys::group;
 use kv_cmdline::{Failure, Format, Grid, Voice, progress, suggestion, terminal};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::{JsonStyle, Page, Render};
 use kv_text::human_size;
 use serde_json::{Value, json};

@@ -8,7 +8,7 @@ use kv_api::etcdserverpb::RangeRequest;
 use kv_client::history;
 use kv_client::history::Keys;
 use kv_cmdline::{Column, Failure};
-use kv_online::Context;
+use kv_context::Context;
 use serde_json::json;
 
 use super::{Output, origin_json, print_record};

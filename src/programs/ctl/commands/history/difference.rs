@@ -115,15 +115,17 @@ fn format_line(sign: ChangeTag, line: &str, skipped: usize, terminal: Option<Ter
 
 /// Decodes a value such as JSON into one field per line, unless the result exceeds `MAX_DECODED_BYTES`.
 fn decoded(value: &[u8]) -> Option<String> {
-    if kv_decode::is_packed(value) {
-        kv_decode::unpack(value, MAX_DECODED_BYTES)?;
+    if kv_value_formats::is_packed(value) {
+        kv_value_formats::unpack(value, MAX_DECODED_BYTES)?;
     }
 
     let mut buffer = vec![0; MAX_DECODED_BYTES];
     let mut text = io::Cursor::new(&mut buffer[..]);
-    match kv_decode::decode(value)? {
+    match kv_value_formats::decode(value)? {
         Value::String(text) => return Some(text),
-        json if kv_decode::is_object(value) => yaml_serde::to_writer(&mut text, &json).ok()?,
+        json if kv_value_formats::is_object(value) => {
+            yaml_serde::to_writer(&mut text, &json).ok()?
+        }
         json => serde_json::to_writer_pretty(&mut text, &json).ok()?,
     }
     let length = text.position() as usize;
@@ -139,7 +141,7 @@ fn plain(value: &[u8]) -> String {
             let checksum = crc32c::crc32c(value);
             format!(
                 "({}, {size}, CRC-32C {checksum:08x})",
-                kv_decode::kind(value)
+                kv_value_formats::kind(value)
             )
         }
     }

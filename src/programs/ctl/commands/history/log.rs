@@ -7,7 +7,7 @@ use clap::Args;
 use kv_client::history::{Action, Feed, Filter, KeyChange, Keys, Point, Revision};
 use kv_client::{Client, history};
 use kv_cmdline::{Column, Failure, Table};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::JsonStyle;
 use kv_text::{go, human_size};
 use serde_json::{Value, json};

@@ -16,7 +16,7 @@ use kv_client::{Client, history};
 use kv_cmdline::Column::{Name, Number};
 use kv_cmdline::terminal::Terminal;
 use kv_cmdline::{Column, Failure, Format, Table};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::{JsonStyle, Render, TableStyle};
 use kv_text::go;
 pub(crate) use log::Log;

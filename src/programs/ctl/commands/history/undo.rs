@@ -7,7 +7,7 @@ use kv_client::history::{Effect, Keys, Plan, Point, Step, Target};
 use kv_client::{Client, history};
 use kv_cmdline::definition::EXPECTED;
 use kv_cmdline::{Failure, progress, suggestion, terminal};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::JsonStyle;
 use kv_text::counted;
 use kv_text::quote_bytes_for_shell;

@@ -10,7 +10,7 @@ use kv_client::history::{Action, Version};
 use kv_cmdline::Column::{Name, Number, Text};
 use kv_cmdline::terminal::{Colour, Terminal};
 use kv_cmdline::{Failure, Table};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::{JsonStyle, TableStyle, add_lease};
 use kv_text::{go, human_size};
 use serde_json::{Value, json};

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStringExt;
 use clap::{CommandFactory, Parser};
 use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_cmdline::{Failure, parse};
-use kv_online::Context;
+use kv_context::Context;
 use kv_runtime::{task, threads};
 use tokio::sync::mpsc;
 

@@ -9,7 +9,7 @@ use clap::Args;
 use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_client::prefix_end;
 use kv_cmdline::{Exit, Failure, parse};
-use kv_online::Context;
+use kv_context::Context;
 use kv_text::go;
 
 use self::printer::Printer;

@@ -8,7 +8,7 @@ use kv_api::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kv_api::mvccpb::Event;
 use kv_cmdline::Column::{Name, Number, Text};
 use kv_cmdline::{Exit, Failure, Format, Table};
-use kv_online::Context;
+use kv_context::Context;
 use kv_output::{JsonStyle, Page, Render, RenderOptions, Reporter, TableStyle, render};
 use kv_text::go;
 use prost::Message;

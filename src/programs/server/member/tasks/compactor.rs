@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::CompactionRequest;
-use kv_base::{Fault, Uptime};
+use kv_interfaces::{Fault, Uptime};
 use kv_metrics as metrics;
 use kv_raft::Node;
 use kv_runtime::blocking::blocking;
@@ -280,7 +280,7 @@ async fn reclaim_all(
 
             let slice = Instant::now();
             let records = limits.records.min(DELETIONS_PER_FLUSH - unflushed);
-            let (progress, deleted) = kv_service::reclaim_slice(node, records);
+            let (progress, deleted) = kv_requests::reclaim_slice(node, records);
             let finished = node.query_local(|machine| machine.store.compaction_finished());
             unflushed += deleted;
             metrics::DB_COMPACTION_PAUSE.observe(slice.elapsed().as_secs_f64() * 1e3);

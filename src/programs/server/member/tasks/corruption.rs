@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use kv_api::error::Error;
 use kv_api::etcdserverpb::AlarmType;
-use kv_base::Fault;
+use kv_interfaces::Fault;
 use kv_net::{Dialer, Url};
 use kv_state::mvcc::HashKv;
 use kv_text as text;

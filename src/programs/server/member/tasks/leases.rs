@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kv_api::etcdserverpb::AlarmType;
 use kv_api::kvpb::{LeaseExpireRequest, V2ExpireRequest};
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 use kv_metrics as metrics;
 use kv_raft::Node;
 use kv_runtime::process_memory;
@@ -200,7 +200,7 @@ mod tests {
     use crate::testing::single_member::{server, with_member};
 
     /// Grants lease 7 with a TTL of 100 s.
-    async fn grant(node: &kv_service::DataService) {
+    async fn grant(node: &kv_requests::DataService) {
         let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 100 });
         let granted = node.propose(grant, Caller::default()).await;
         granted.expect("granted");

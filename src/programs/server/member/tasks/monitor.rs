@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kv_api::kvpb::{Attributes, ClusterMemberAttrSetRequest};
 use kv_api::release::{FORMAT_LEVEL, VERSION};
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 use kv_metrics as metrics;
 use kv_raft::Node;
 use kv_runtime::blocking::blocking;

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_base::Reason;
+use kv_interfaces::Reason;
 use kv_metrics as metrics;
 use kv_net::Dialer;
 use kv_net::tls::{Acceptor, Endpoint};

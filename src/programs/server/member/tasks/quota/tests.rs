@@ -18,9 +18,9 @@ use kv_raft::testing::cluster::TestMember;
 use kv_raft::{
     Connect, Environment, Fatal, Identity, InitialCluster, InitialFlags, Lane, Node, Options, Wire,
 };
+use kv_requests::DataService;
 use kv_runtime::clock::{Clock, RealClock};
 use kv_runtime::testing::wait::{retry, until};
-use kv_service::DataService;
 use kv_state::auth::{Caller, Who};
 use kv_state::machine::command::Quota;
 use parking_lot::Mutex;

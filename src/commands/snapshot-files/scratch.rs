@@ -6,8 +6,8 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use kv_base::tables::Result;
-use kv_base::{Fault, Reason};
+use kv_interfaces::tables::Result;
+use kv_interfaces::{Fault, Reason};
 use kv_storage::disk::{DirLock, Disk, RealDisk};
 
 const PREFIX: &str = ".kv-scratch-";

@@ -15,9 +15,9 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::fence::Fence;
 use kv_api::kvpb::LeaseRecord;
-use kv_base::Reason;
 use kv_client::{Client, Config, Endpoint, Keys, Watcher};
 use kv_cmdline::{Failure, Voice, progress};
+use kv_interfaces::Reason;
 use tokio::time::timeout;
 use tonic::Code;
 

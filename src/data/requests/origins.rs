@@ -6,7 +6,7 @@ use std::sync::Arc;
 use kv_api::error::{ApiError, Error};
 use kv_api::kvpb::Origin;
 use kv_api::kvpb::origins_request::Change;
-use kv_base::tables::View;
+use kv_interfaces::tables::View;
 use kv_overload::Account;
 use kv_runtime::blocking::blocking;
 use kv_state::auth::Who;

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest;
 use kv_api::snapshot::{DIGEST_BYTES, has_digest};
-use kv_base::tables::{Batch, Memory, Table, View, Write};
-use kv_base::{Fault, tables};
 use kv_etcd_files::database::{Records, SequentialView};
 use kv_etcd_files::export;
+use kv_interfaces::tables::{Batch, Memory, Table, View, Write};
+use kv_interfaces::{Fault, tables};
 use kv_state::machine::snapshot::{Export, Import, ReadError, Status};
 use kv_state::machine::{Machine, snapshot};
 use kv_state::mvcc::record::Record;

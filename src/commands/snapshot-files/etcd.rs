@@ -4,10 +4,10 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kv_base::Fault;
 use kv_cmdline::Failure;
 use kv_etcd_files::database::{Contents, Database};
 use kv_etcd_files::{DATABASE, database, dirs, wal};
+use kv_interfaces::Fault;
 
 use super::database::retry_while_in_use;
 use super::saved::Saved;

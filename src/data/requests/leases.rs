@@ -10,7 +10,7 @@ use kv_api::kvpb;
 use kv_api::kvpb::LeaseCheckpointRequest;
 use kv_api::kvpb::peer_request::Ask;
 use kv_api::kvpb::peer_response::Answer;
-use kv_base::Uptime;
+use kv_interfaces::Uptime;
 use kv_metrics as metrics;
 use kv_overload::Charge;
 use kv_raft::LeaseService;
