@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::client::Client;
 use super::linearizability::Outcome;
-use super::model::{Body, Compare, Keys, Kv, Refusal, Request, Response, Txn};
+use super::model::{Body, Compare, Keys, Kv, ModelError, Request, Response, Txn};
 use super::network::SMALL_PACKET_BYTES;
 use super::run::VIOLATIONS;
 
@@ -120,12 +120,15 @@ async fn answer(
     })
 }
 
-fn refusal(status: &Status) -> Option<Refusal> {
+fn refusal(status: &Status) -> Option<ModelError> {
     let refusals = [
-        ("required revision has been compacted", Refusal::Compacted),
-        ("required revision is a future revision", Refusal::Future),
-        ("requested lease not found", Refusal::NoLease),
-        ("lease already exists", Refusal::LeaseExists),
+        (
+            "required revision has been compacted",
+            ModelError::Compacted,
+        ),
+        ("required revision is a future revision", ModelError::Future),
+        ("requested lease not found", ModelError::NoLease),
+        ("lease already exists", ModelError::LeaseExists),
     ];
     let mut refusals = refusals.into_iter();
     let found = refusals.find(|(text, _)| status.message().contains(text));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::history::Records;
 use super::lease_checker::Renewal;
 use super::linearizability::{Operation, Outcome};
-use super::model::{Body, Keys, Refusal, Request, Response, State};
+use super::model::{Body, Keys, ModelError, Request, Response, State};
 use super::revision_log::Event;
 use super::{lease_checker, linearizability, watch_checker};
 
@@ -75,7 +75,7 @@ fn end_leases(
     let ended = records.revision_log.ended_leases();
     let now = records.moment();
     let refused = |lease: fn(&Request) -> Option<i64>| -> BTreeSet<i64> {
-        let no_lease = Outcome::Answered(Err(Refusal::NoLease));
+        let no_lease = Outcome::Answered(Err(ModelError::NoLease));
         let operations = records.operations.iter();
         let refused = operations.filter(|operation| operation.outcome == no_lease);
         refused

@@ -10,13 +10,13 @@ use std::fmt;
 use std::fmt::{Display, Formatter};
 
 use super::linearizability::{Operation, Outcome};
-use super::model::{Answer, Body, Compare, Key, Keys, Kv, Refusal, Request, Response, Txn};
+use super::model::{Answer, Body, Compare, Key, Keys, Kv, ModelError, Request, Response, Txn};
 
-const REFUSALS: [(Refusal, &str); 4] = [
-    (Refusal::Compacted, "compacted"),
-    (Refusal::Future, "future"),
-    (Refusal::NoLease, "no lease"),
-    (Refusal::LeaseExists, "lease exists"),
+const REFUSALS: [(ModelError, &str); 4] = [
+    (ModelError::Compacted, "compacted"),
+    (ModelError::Future, "future"),
+    (ModelError::NoLease, "no lease"),
+    (ModelError::LeaseExists, "lease exists"),
 ];
 
 /// Displays items with a separator.

@@ -107,14 +107,14 @@ impl Body {
 
 /// Errors that follow from the state of the store, unlike timeouts or connection errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum ModelError {
     Compacted,
     Future,
     NoLease,
     LeaseExists,
 }
 
-pub type Answer = Result<Response, Refusal>;
+pub type Answer = Result<Response, ModelError>;
 
 /// The keys at one revision, linked to the previous revision.
 #[derive(Debug)]
@@ -184,7 +184,7 @@ impl State {
                 if next.leases.insert(*lease) {
                     Ok(Body::Done)
                 } else {
-                    Err(Refusal::LeaseExists)
+                    Err(ModelError::LeaseExists)
                 }
             }
             Request::Revoke(lease) => next.revoke(*lease),
@@ -198,12 +198,12 @@ impl State {
         }
     }
 
-    fn get(&self, keys: &Keys, at: i64) -> Result<Body, Refusal> {
+    fn get(&self, keys: &Keys, at: i64) -> Result<Body, ModelError> {
         if at > self.revision() {
-            return Err(Refusal::Future);
+            return Err(ModelError::Future);
         }
         if at > 0 && at < self.compacted {
-            return Err(Refusal::Compacted);
+            return Err(ModelError::Compacted);
         }
         let mut snapshot = &self.newest;
         while at > 0
@@ -215,20 +215,20 @@ impl State {
         Ok(Body::Kvs(select(&snapshot.keys, keys)))
     }
 
-    fn compact(&mut self, revision: i64) -> Result<Body, Refusal> {
+    fn compact(&mut self, revision: i64) -> Result<Body, ModelError> {
         if revision <= self.compacted {
-            return Err(Refusal::Compacted);
+            return Err(ModelError::Compacted);
         }
         if revision > self.revision() {
-            return Err(Refusal::Future);
+            return Err(ModelError::Future);
         }
         self.compacted = revision;
         Ok(Body::Done)
     }
 
-    fn revoke(&mut self, lease: i64) -> Result<Body, Refusal> {
+    fn revoke(&mut self, lease: i64) -> Result<Body, ModelError> {
         if !self.leases.remove(&lease) {
-            return Err(Refusal::NoLease);
+            return Err(ModelError::NoLease);
         }
         let mut draft = Draft::new(self);
         let attached = |kv: &&Kv| kv.lease == lease;
@@ -245,7 +245,7 @@ impl State {
         Ok(Body::Done)
     }
 
-    fn write(&mut self, request: &Request) -> Result<Body, Refusal> {
+    fn write(&mut self, request: &Request) -> Result<Body, ModelError> {
         let mut draft = Draft::new(self);
         let body = draft.run(self, request)?;
         draft.finish(self);
@@ -284,12 +284,12 @@ impl Draft {
         }
     }
 
-    fn run(&mut self, state: &State, request: &Request) -> Result<Body, Refusal> {
+    fn run(&mut self, state: &State, request: &Request) -> Result<Body, ModelError> {
         match request {
             Request::Get(keys, 0) => Ok(Body::Kvs(select(&self.keys, keys))),
             Request::Put(key, value, lease) => {
                 if *lease != 0 && !state.leases.contains(lease) {
-                    return Err(Refusal::NoLease);
+                    return Err(ModelError::NoLease);
                 }
                 Ok(Body::Put(self.put(*key, *value, *lease)))
             }

@@ -96,15 +96,15 @@ impl Node {
     /// connections for `limit`.
     pub(super) fn is_refusing(&self, limit: Duration) -> bool {
         match self.slot.state.lock().refusal {
-            Some(Refusal::Silent(since)) => since.elapsed() >= limit,
-            Some(Refusal::Rejected) => true,
+            Some(Unconnected::Silent(since)) => since.elapsed() >= limit,
+            Some(Unconnected::Rejected) => true,
             None => false,
         }
     }
 
     /// Returns true if TLS failed: see [`Endpoint::dial`].
     pub(super) fn is_rejecting(&self) -> bool {
-        matches!(self.slot.state.lock().refusal, Some(Refusal::Rejected))
+        matches!(self.slot.state.lock().refusal, Some(Unconnected::Rejected))
     }
 
     /// Returns why the last connection broke or could not be opened. `None` before the first failure.
@@ -115,7 +115,7 @@ impl Node {
 
 /// Why an endpoint that was never connected has no connection.
 #[derive(Clone, Copy)]
-enum Refusal {
+enum Unconnected {
     /// Nothing has listened on the address since this time. The server may still be starting.
     Silent(Instant),
     Rejected,
@@ -136,7 +136,7 @@ struct State {
     /// Why the last connection broke or could not be opened.
     problem: Option<Problem>,
     /// Set if the last connection attempt was refused.
-    refusal: Option<Refusal>,
+    refusal: Option<Unconnected>,
 }
 
 impl State {
@@ -150,11 +150,11 @@ impl State {
         use io::ErrorKind::*;
         self.problem = Some(problem);
         self.refusal = match (kind, self.refusal) {
-            (Some(InvalidData), _) => Some(Refusal::Rejected),
-            (Some(ConnectionRefused | NotFound), Some(Refusal::Silent(since))) => {
-                Some(Refusal::Silent(since))
+            (Some(InvalidData), _) => Some(Unconnected::Rejected),
+            (Some(ConnectionRefused | NotFound), Some(Unconnected::Silent(since))) => {
+                Some(Unconnected::Silent(since))
             }
-            (Some(ConnectionRefused | NotFound), _) => Some(Refusal::Silent(Instant::now())),
+            (Some(ConnectionRefused | NotFound), _) => Some(Unconnected::Silent(Instant::now())),
             _ => None,
         };
     }

@@ -28,7 +28,7 @@ use futures_util::future::BoxFuture;
 use kv_api::etcdserverpb::{AlarmMember, AlarmType};
 use kv_overload::Workers;
 use kv_raft::{LogJoin, Node, Wire};
-use kv_state::v2::Refusal;
+use kv_state::v2::V2Error;
 use kv_state::v2::page::Listing;
 
 use self::capacity::GrowthLimit;
@@ -124,7 +124,7 @@ impl DataService {
     }
 
     /// Begins to list a v2 path. Also returns the index of the v2 tree.
-    pub fn v2_get(&self, path: &str, recursive: bool) -> Result<(Listing, u64), Refusal> {
+    pub fn v2_get(&self, path: &str, recursive: bool) -> Result<(Listing, u64), V2Error> {
         let now_ms = self.node.clock().wall_ms();
         let tree = &self.node.machine().v2;
         Ok((tree.get(path, recursive, now_ms)?, tree.index()))

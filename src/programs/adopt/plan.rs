@@ -15,7 +15,7 @@ use kv_doctor::Cluster;
 use kv_net::tls::{self, Summary};
 use kv_net::{Dialer, Url};
 use kv_server::flags;
-use kv_server::flags::{Refusal, Request};
+use kv_server::flags::{Request, UsageError};
 use kv_text::{human_size, quote_for_shell as quote};
 use serde_json::json;
 
@@ -219,7 +219,7 @@ impl Member {
                         .replace(char::is_control, "?"),
                 )
             }
-            Err(Refusal::Syntax(reason) | Refusal::Stray(reason)) => {
+            Err(UsageError::Syntax(reason) | UsageError::Stray(reason)) => {
                 let reason = reason.text.lines().next().unwrap_or_default();
                 Some(format!(
                     "kv rejects its command line: {}; restart etcd without it.",

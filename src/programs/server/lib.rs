@@ -54,7 +54,7 @@ use kv_runtime::{task, telemetry, threads};
 use tracing::{error, warn};
 
 pub use self::config::{Config, config_file};
-use self::flags::Refusal;
+use self::flags::UsageError;
 use self::member::tasks;
 use crate::startup::configure::{ConfigError, Configured, configure, log_command_line};
 
@@ -106,7 +106,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             kv_cmdline::show(&flags::help());
             return ExitCode::from(OK);
         }
-        Err(Refusal::Syntax(message)) => {
+        Err(UsageError::Syntax(message)) => {
             match voice {
                 Voice::Etcd => kv_cmdline::eprint(&format!("{}\n{}", message.text, flags::USAGE)),
                 Voice::Own => {
@@ -116,7 +116,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             }
             return ExitCode::from(MISUSED);
         }
-        Err(Refusal::Stray(message)) => {
+        Err(UsageError::Stray(message)) => {
             log_command_line();
             return refuse(message);
         }

@@ -98,7 +98,7 @@ pub(crate) async fn run(
             Some(members) => members,
             None => tokio::select! {
                 found = discovery::complete(config, false) => {
-                    let found = found.map_err(discovery::Refusal::into_fault)?;
+                    let found = found.map_err(discovery::DiscoveryError::into_fault)?;
                     found.as_ref().unwrap_or(config).initial_cluster.clone()
                 }
                 ending = signals.next() => return Ok(ending),

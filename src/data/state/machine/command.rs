@@ -99,7 +99,7 @@ pub enum Reply {
     DowngradeInfoSet,
     Follow(()),
     /// The result of a v2 request. It includes failures, because the v2 API has its own error format.
-    V2(Result<Arc<V2Event>, v2::Refusal>),
+    V2(Result<Arc<V2Event>, v2::V2Error>),
     /// The number of expired v2 nodes that were deleted.
     V2Expire(usize),
     /// The new auth token.

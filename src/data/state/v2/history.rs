@@ -6,7 +6,7 @@ use std::sync::Arc;
 use kv_api::kvpb::V2Event;
 use prost::Message;
 
-use super::{Code, FIRST_INDEX, NodePath, Refusal};
+use super::{Code, FIRST_INDEX, NodePath, V2Error};
 
 /// Maximum number of events in the history, as in etcd.
 pub(crate) const MAX_EVENTS: usize = 1000;
@@ -107,12 +107,12 @@ impl History {
         since: u64,
         node_path: &'a NodePath,
         recursive: bool,
-    ) -> Result<impl Iterator<Item = &'a Arc<V2Event>>, Refusal> {
+    ) -> Result<impl Iterator<Item = &'a Arc<V2Event>>, V2Error> {
         let oldest = self.changes.front().map_or(0, Change::index);
         let has_evicted = oldest > FIRST_INDEX + 1;
         if since < oldest && has_evicted {
             let cause = format!("the requested history has been cleared [{oldest}/{since}]");
-            return Err(Refusal::of_request(Code::EventIndexCleared, cause));
+            return Err(V2Error::of_request(Code::EventIndexCleared, cause));
         }
 
         let skipped = usize::try_from(since.saturating_sub(oldest)).unwrap_or(usize::MAX);

@@ -33,7 +33,7 @@ pub mod tree;
 pub mod watchers;
 
 pub use path::NodePath;
-pub use refusal::{Code, Refusal};
+pub use refusal::{Code, V2Error};
 pub use tree::Tree;
 pub(crate) use tree::{Records, cost};
 pub use watchers::Watch;

@@ -66,17 +66,17 @@ impl Code {
 
 /// An error response of the v2 API.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct V2Error {
     pub code: Code,
     pub cause: String,
     /// The store's index; 0 if the request did not reach the store.
     pub index: u64,
 }
 
-impl Refusal {
+impl V2Error {
     /// Builds the error for a request that is rejected before it reaches the store.
-    pub fn of_request(code: Code, cause: impl Into<String>) -> Refusal {
-        Refusal {
+    pub fn of_request(code: Code, cause: impl Into<String>) -> V2Error {
+        V2Error {
             code,
             cause: cause.into(),
             index: 0,
@@ -84,7 +84,7 @@ impl Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for V2Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let code = self.code as u16;
         let message = self.code.message();

@@ -366,7 +366,7 @@ fn unused_store_writes_nothing() {
 }
 
 /// Starts a watch of `/a`.
-fn watch_from(world: &World) -> Result<Watch, Refusal> {
+fn watch_from(world: &World) -> Result<Watch, V2Error> {
     let watch_options = watchers::WatchOptions {
         node_path: NodePath::new("/1/a"),
         recursive: false,

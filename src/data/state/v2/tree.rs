@@ -26,7 +26,7 @@ use super::page::Listing;
 use super::path::MAX_LEVELS;
 use super::stats::Stats;
 use super::watchers::{EventSink, WatchOptions, Watchers};
-use super::{AUTH, Code, FIRST_INDEX, INSUFFICIENT, KEYS, NodePath, Refusal, Watch, shown};
+use super::{AUTH, Code, FIRST_INDEX, INSUFFICIENT, KEYS, NodePath, V2Error, Watch, shown};
 use crate::mvcc;
 
 /// The first byte of a key in the v2 table says whether the record is a node or an event.
@@ -196,7 +196,7 @@ impl Tree {
     }
 
     /// Returns the listing for a get request.
-    pub fn get(&self, path: &str, recursive: bool, now_ms: i64) -> Result<Listing, Refusal> {
+    pub fn get(&self, path: &str, recursive: bool, now_ms: i64) -> Result<Listing, V2Error> {
         let node_path = NodePath::new(path);
         let found = self.find(&node_path);
         self.stats.note_get(recursive, found.is_ok());
@@ -207,7 +207,7 @@ impl Tree {
     }
 
     /// Starts a watch. `sink` receives the next event, or every later event for a streaming watch.
-    pub fn watch(&self, watch_options: &WatchOptions, sink: EventSink) -> Result<Watch, Refusal> {
+    pub fn watch(&self, watch_options: &WatchOptions, sink: EventSink) -> Result<Watch, V2Error> {
         metrics::STORE_WATCH_REQUESTS.inc();
         let since = if watch_options.since == 0 {
             self.index + 1
@@ -240,7 +240,7 @@ impl Tree {
         batch: &mut Batch,
         request: &V2Request,
         now_ms: i64,
-    ) -> Result<Arc<V2Event>, Refusal> {
+    ) -> Result<Arc<V2Event>, V2Error> {
         let action = request.action();
         let index_before = self.index;
         let writes_before = batch.writes.len();
@@ -265,7 +265,7 @@ impl Tree {
         batch: &mut Batch,
         request: &V2Request,
         now_ms: i64,
-    ) -> Result<Arc<V2Event>, Refusal> {
+    ) -> Result<Arc<V2Event>, V2Error> {
         let mut node_path = NodePath::new(&request.path);
         if request.in_order {
             node_path = node_path.child(&format!("{:020}", self.index + 1));
@@ -303,7 +303,7 @@ impl Tree {
         request: &V2Request,
         node_path: NodePath,
         now_ms: i64,
-    ) -> Result<Arc<V2Event>, Refusal> {
+    ) -> Result<Arc<V2Event>, V2Error> {
         let missing = self.missing_parents(&node_path)?;
         let previous = self.nodes.get(&node_path).cloned();
         if let Some(node) = &previous {
@@ -348,7 +348,7 @@ impl Tree {
         request: &V2Request,
         node_path: NodePath,
         now_ms: i64,
-    ) -> Result<Arc<V2Event>, Refusal> {
+    ) -> Result<Arc<V2Event>, V2Error> {
         let previous = self.find(&node_path)?.clone();
         let compares = request.action() == V2Action::CompareAndSwap;
         let needs_file = compares || !request.value.is_empty();
@@ -381,7 +381,7 @@ impl Tree {
         request: &V2Request,
         node_path: NodePath,
         now_ms: i64,
-    ) -> Result<Arc<V2Event>, Refusal> {
+    ) -> Result<Arc<V2Event>, V2Error> {
         let previous = self.find(&node_path)?.clone();
         if request.action() == V2Action::CompareAndDelete {
             if previous.dir {
@@ -524,7 +524,7 @@ impl Tree {
         self.deletion_bytes -= mvcc::deletion_bytes(node_path.as_bytes().len());
     }
 
-    fn find(&self, node_path: &NodePath) -> Result<&Arc<V2Node>, Refusal> {
+    fn find(&self, node_path: &NodePath) -> Result<&Arc<V2Node>, V2Error> {
         if let Some(node) = self.nodes.get(node_path) {
             return Ok(node);
         }
@@ -545,7 +545,7 @@ impl Tree {
     }
 
     /// Returns the parent directories of `node_path` that do not exist yet, from the root down.
-    fn missing_parents(&self, node_path: &NodePath) -> Result<Vec<NodePath>, Refusal> {
+    fn missing_parents(&self, node_path: &NodePath) -> Result<Vec<NodePath>, V2Error> {
         if node_path.levels() > MAX_LEVELS {
             let cause = format!("a path has at most {MAX_LEVELS} levels");
             return Err(self.refuse(Code::InvalidField, cause));
@@ -562,7 +562,7 @@ impl Tree {
         Ok(missing)
     }
 
-    fn compare(&self, request: &V2Request, node: &V2Node) -> Result<(), Refusal> {
+    fn compare(&self, request: &V2Request, node: &V2Node) -> Result<(), V2Error> {
         match difference(request, node) {
             None => Ok(()),
             Some(cause) => Err(self.refuse(Code::TestFailed, cause)),
@@ -576,15 +576,15 @@ impl Tree {
         after.take_while(|path| node_path.is_ancestor_of(path))
     }
 
-    fn refuse(&self, code: Code, cause: String) -> Refusal {
-        Refusal {
+    fn refuse(&self, code: Code, cause: String) -> V2Error {
+        V2Error {
             code,
             cause,
             index: self.index,
         }
     }
 
-    fn refuse_at(&self, code: Code, node_path: &NodePath) -> Refusal {
+    fn refuse_at(&self, code: Code, node_path: &NodePath) -> V2Error {
         self.refuse(code, shown(&node_path.to_string()).to_string())
     }
 }

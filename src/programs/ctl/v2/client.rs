@@ -367,14 +367,14 @@ fn numbered(reasons: &[Failure], prefix: &str) -> String {
 fn refusal(reply: &Reply) -> String {
     #[derive(Default, Deserialize)]
     #[serde(default, rename_all = "camelCase")]
-    struct Refusal {
+    struct ErrorBody {
         error_code: u32,
         message: String,
         cause: String,
         index: u64,
     }
 
-    match serde_json::from_slice::<Refusal>(&reply.body) {
+    match serde_json::from_slice::<ErrorBody>(&reply.body) {
         Ok(refusal) if refusal.error_code != 0 => {
             let code = refusal.error_code;
             let index = refusal.index;

@@ -29,7 +29,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(256);
 
 /// Why discovery failed permanently.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum DiscoveryError {
     /// Discovery found that the cluster already has all its members, without this one. Holds those members in the
     /// format of `--initial-cluster`.
     #[error("discovery: cluster is full")]
@@ -39,15 +39,15 @@ pub(crate) enum Refusal {
 }
 
 kv_interfaces::conversions! {
-    Refusal:
-    |reason: Reason| Refusal::Other(reason),
-    |text: String| Refusal::Other(text.into()),
+    DiscoveryError:
+    |reason: Reason| DiscoveryError::Other(reason),
+    |text: String| DiscoveryError::Other(text.into()),
 }
 
-impl Refusal {
+impl DiscoveryError {
     pub(crate) fn into_fault(self) -> Fault {
         match self {
-            Refusal::Other(reason) => Fault::CannotJoin(reason),
+            DiscoveryError::Other(reason) => Fault::CannotJoin(reason),
             full => Fault::CannotJoin(full.to_string().into()),
         }
     }
@@ -57,14 +57,14 @@ impl Refusal {
 #[derive(Debug)]
 enum Failure {
     /// Discovery has failed permanently, so the attempt is not retried.
-    Final(Refusal),
+    Final(DiscoveryError),
     /// The discovery service is unavailable, so the attempt is retried.
     Transient(String),
 }
 
 impl Failure {
     fn permanent(reason: impl Into<Reason>) -> Failure {
-        Failure::Final(Refusal::Other(reason.into()))
+        Failure::Final(DiscoveryError::Other(reason.into()))
     }
 }
 
@@ -92,7 +92,10 @@ impl OwnEntry {
 
 /// Returns the configuration with the discovered `--initial-cluster`, or `None` if discovery is not configured.
 /// Registers this process only if `is_member` is true, which it is not for the v2 proxy.
-pub(crate) async fn complete(config: &Config, is_member: bool) -> Result<Option<Config>, Refusal> {
+pub(crate) async fn complete(
+    config: &Config,
+    is_member: bool,
+) -> Result<Option<Config>, DiscoveryError> {
     let Some(source) = &config.discovery else {
         return Ok(None);
     };
@@ -123,7 +126,9 @@ pub(crate) async fn complete(config: &Config, is_member: bool) -> Result<Option<
 }
 
 /// Retries transient failures with exponential backoff.
-async fn with_retries(join: impl AsyncFn() -> Result<String, Failure>) -> Result<String, Refusal> {
+async fn with_retries(
+    join: impl AsyncFn() -> Result<String, Failure>,
+) -> Result<String, DiscoveryError> {
     let mut pause = Duration::from_secs(2);
     loop {
         match join().await {
@@ -175,7 +180,7 @@ fn cluster_of(
     let id = own.map(OwnEntry::key);
     let is_left_out = id.is_some_and(|id| members.iter().all(|(name, _)| *name != id));
     if is_left_out {
-        return Err(Failure::Final(Refusal::Full(cluster)));
+        return Err(Failure::Final(DiscoveryError::Full(cluster)));
     }
 
     let names = Url::parse_members(&cluster);
@@ -206,7 +211,7 @@ mod tests {
         };
         let two = "a=http://a:1,b=http://b:1";
         let three = format!("{two},c=http://c:1");
-        let full = |cluster: &str| Err(Refusal::Full(cluster.into()));
+        let full = |cluster: &str| Err(DiscoveryError::Full(cluster.into()));
         let cases = [
             (3, Some(0xb), Ok(Some(&three[..]))),
             (2, Some(0xb), Ok(Some(two))),
@@ -228,7 +233,9 @@ mod tests {
         let found = cluster_of(&twice, 2, None).map_err(refusal);
         assert_eq!(
             found,
-            Err(Refusal::Other("discovery: found duplicate name".into()))
+            Err(DiscoveryError::Other(
+                "discovery: found duplicate name".into()
+            ))
         );
         for (text, size) in [("3", Some(3)), ("0", None), ("x", None), ("", None)] {
             assert_eq!(read_size(text).ok(), size, "{text}");

@@ -18,7 +18,7 @@ pub enum Request {
 
 /// An invalid command line.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum UsageError {
     /// A syntax error. It is printed with the usage, and the exit code is 2.
     Syntax(Reason),
     /// An argument that is not a flag. The error is logged, and the exit code is 1.
@@ -26,12 +26,12 @@ pub enum Refusal {
 }
 
 /// Parses the arguments after the program name.
-pub fn parse(args: &[String]) -> Result<Request, Refusal> {
+pub fn parse(args: &[String]) -> Result<Request, UsageError> {
     parse_into(FlagValues::default(), args)
 }
 
 /// Like [`parse`], but sizes and times can have units.
-pub(super) fn parse_with_units(args: &[String]) -> Result<Request, Refusal> {
+pub(super) fn parse_with_units(args: &[String]) -> Result<Request, UsageError> {
     let defaults = FlagValues {
         takes_units: true,
         ..FlagValues::default()
@@ -39,7 +39,7 @@ pub(super) fn parse_with_units(args: &[String]) -> Result<Request, Refusal> {
     parse_into(defaults, args)
 }
 
-fn parse_into(mut typed: FlagValues, args: &[String]) -> Result<Request, Refusal> {
+fn parse_into(mut typed: FlagValues, args: &[String]) -> Result<Request, UsageError> {
     let mut rest = args.iter();
     let mut stray = None;
     while let Some(word) = rest.next() {
@@ -54,7 +54,7 @@ fn parse_into(mut typed: FlagValues, args: &[String]) -> Result<Request, Refusal
 
         let name = written.name;
         if name.is_empty() || name.starts_with('-') {
-            return Err(Refusal::Syntax(reason!("bad flag syntax: {word}")));
+            return Err(UsageError::Syntax(reason!("bad flag syntax: {word}")));
         }
         let Some(flag) = FoundFlag::find(name).filter(|flag| flag.is_typed()) else {
             match name {
@@ -63,23 +63,23 @@ fn parse_into(mut typed: FlagValues, args: &[String]) -> Result<Request, Refusal
                 _ => {}
             }
             let text = written.undefined() + &suggestion(name);
-            return Err(Refusal::Syntax(text.into()));
+            return Err(UsageError::Syntax(text.into()));
         };
 
         let kind = flag.kind();
         let given = written.value(kind == Kind::Bool, &mut rest);
-        let given = given.map_err(|text| Refusal::Syntax(text.into()))?;
+        let given = given.map_err(|text| UsageError::Syntax(text.into()))?;
         typed.take(flag, given).map_err(|reason| {
             let what = if kind == Kind::Bool { "boolean " } else { "" };
             let link = if kind == Kind::Bool { "" } else { "flag " };
             let given = go::quote(given.as_bytes());
             let context = format!("invalid {what}value {given} for {link}-{name}");
-            Refusal::Syntax(reason.context(context))
+            UsageError::Syntax(reason.context(context))
         })?;
     }
 
     match stray {
-        Some(word) => Err(Refusal::Stray(reason!(
+        Some(word) => Err(UsageError::Stray(reason!(
             "{} is not a valid flag",
             go::quote_text(word)
         ))),
@@ -190,7 +190,7 @@ pub(crate) mod tests {
                 .then_some(kv_interfaces::LocalCause::UrlScheme);
             assert_eq!(
                 parse(&words(line)).err(),
-                Some(Refusal::Syntax(Reason::new(cause, message))),
+                Some(UsageError::Syntax(Reason::new(cause, message))),
                 "{line}"
             );
         }
@@ -208,7 +208,7 @@ pub(crate) mod tests {
         for (line, message) in cases {
             assert_eq!(
                 parse(&words(line)).err(),
-                Some(Refusal::Stray(message.into())),
+                Some(UsageError::Stray(message.into())),
                 "{line}"
             );
         }

@@ -26,7 +26,7 @@ mod values;
 
 pub(crate) use self::environment::{Conflict, Note, is_shadowed, read_environment};
 pub(crate) use self::help::{SHORT_HELP, USAGE, help, own_help};
-pub use self::line::{Refusal, Request, parse};
+pub use self::line::{Request, UsageError, parse};
 pub use self::port::parse_with_port;
 pub use self::table::{Explicit, FLAGS, Flag, FlagValues, Support};
 pub(crate) use self::table::{GATES, find};

@@ -6,13 +6,13 @@
 use kv_interfaces::reason;
 
 use super::line::parse_with_units;
-use super::{Refusal, Request};
+use super::{Request, UsageError};
 
 /// Like [`parse_with_units`], but also accepts `--port`. Explicit flags override the addresses that it sets.
 pub fn parse_with_port(
     args: &[String],
     environment: &[(String, String)],
-) -> Result<Request, Refusal> {
+) -> Result<Request, UsageError> {
     let mut port = None;
     let mut others = Vec::new();
     let mut args = args.iter();
@@ -30,7 +30,7 @@ pub fn parse_with_port(
         return parse_with_units(&others);
     };
     let Ok(port @ 1..=65534) = port.parse::<u16>() else {
-        return Err(Refusal::Syntax(reason!(
+        return Err(UsageError::Syntax(reason!(
             "invalid value {port:?} for flag -port: expected a number from 1 to 65534"
         )));
     };
@@ -57,7 +57,7 @@ pub fn parse_with_port(
     }
     if matches!(&request, Request::Run(typed) if typed.explicit.host) {
         let reason = "-port cannot be combined with -host; for other ports, set the --listen and --advertise URLs";
-        return Err(Refusal::Syntax(reason.into()));
+        return Err(UsageError::Syntax(reason.into()));
     }
 
     if let Request::Run(typed) = &mut request
@@ -72,7 +72,7 @@ pub fn parse_with_port(
 mod tests {
     use super::*;
 
-    fn read(line: &str) -> Result<Request, Refusal> {
+    fn read(line: &str) -> Result<Request, UsageError> {
         parse_with_port(&Vec::from_iter(line.split(' ').map(String::from)), &[])
     }
 
@@ -103,13 +103,13 @@ mod tests {
     #[test]
     fn port_and_host_exclude_each_other() {
         let request = read("--port=4000 --host=a");
-        assert!(matches!(request, Err(Refusal::Syntax(_))));
+        assert!(matches!(request, Err(UsageError::Syntax(_))));
     }
 
     #[test]
     fn the_port_and_the_next_one_must_exist() {
         for line in ["--port", "--port=", "--port=0", "--port=65535", "-port x"] {
-            assert!(matches!(read(line), Err(Refusal::Syntax(_))), "{line}");
+            assert!(matches!(read(line), Err(UsageError::Syntax(_))), "{line}");
         }
     }
 }

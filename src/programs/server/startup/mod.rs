@@ -41,7 +41,7 @@ use tracing::{error, info, warn};
 
 use super::config::Config;
 use super::discovery;
-use super::discovery::Refusal;
+use super::discovery::DiscoveryError;
 use super::logins::Logins;
 use super::member::{Member, Security};
 use super::tls::Tls;
@@ -354,10 +354,10 @@ async fn identify(
     let blank = kv_raft::is_blank(&RealDisk, &config.data_dir, config.wal_dir.as_deref())?;
     let found = if blank {
         match discovery::complete(config, true).await {
-            Err(Refusal::Full(members)) if config.discovery_fallback == "proxy" => {
+            Err(DiscoveryError::Full(members)) if config.discovery_fallback == "proxy" => {
                 return Err(NotStarted::Full(members));
             }
-            found => found.map_err(Refusal::into_fault)?,
+            found => found.map_err(DiscoveryError::into_fault)?,
         }
     } else {
         None

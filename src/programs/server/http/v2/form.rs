@@ -3,7 +3,7 @@
 //! `form_urlencoded` accepts invalid escapes and semicolons, which Go rejects.
 
 use http::{Method, header};
-use kv_state::v2::{Code, Refusal};
+use kv_state::v2::{Code, V2Error};
 use kv_text::go;
 
 use super::BufferedRequest;
@@ -22,8 +22,8 @@ pub(crate) fn asks_for_quorum(query: &str) -> bool {
 
 impl Form {
     /// Reads the parameters from the query, and from the body if it is a form.
-    pub(crate) fn read(request: &BufferedRequest) -> Result<Form, Refusal> {
-        let invalid = |reason: String| Refusal::of_request(Code::InvalidForm, reason);
+    pub(crate) fn read(request: &BufferedRequest) -> Result<Form, V2Error> {
+        let invalid = |reason: String| V2Error::of_request(Code::InvalidForm, reason);
         let body = if has_form(request) {
             request.body().as_deref()
         } else {
@@ -66,7 +66,7 @@ impl Form {
     }
 
     /// Parses a boolean parameter. It is false if absent.
-    pub(crate) fn bool(&self, name: &str) -> Result<bool, Refusal> {
+    pub(crate) fn bool(&self, name: &str) -> Result<bool, V2Error> {
         let Some(value) = self.get(name) else {
             return Ok(false);
         };
@@ -77,17 +77,17 @@ impl Form {
             name => go::quote_text(name),
         };
         let refuse =
-            || Refusal::of_request(Code::InvalidField, format!("invalid value for {shown}"));
+            || V2Error::of_request(Code::InvalidField, format!("invalid value for {shown}"));
         go::boolean(value).ok_or_else(refuse)
     }
 
     /// Parses a numeric parameter. It is 0 if absent.
-    pub(crate) fn number(&self, name: &str, code: Code) -> Result<u64, Refusal> {
+    pub(crate) fn number(&self, name: &str, code: Code) -> Result<u64, V2Error> {
         let Some(value) = self.get(name) else {
             return Ok(0);
         };
         let refuse =
-            |_| Refusal::of_request(code, format!("invalid value for {}", go::quote_text(name)));
+            |_| V2Error::of_request(code, format!("invalid value for {}", go::quote_text(name)));
         go::uint(value, 10).map_err(refuse)
     }
 }
@@ -171,7 +171,7 @@ mod tests {
     fn invalid_value_error_names_the_parameter() {
         let mut form = Form::default();
         form.add("dir=&refresh=2&ttl=-1&wait=T").expect("a form");
-        let cause = |refusal: Refusal| refusal.cause;
+        let cause = |refusal: V2Error| refusal.cause;
         let cases = [
             (
                 form.bool("dir").map_err(cause),

@@ -14,7 +14,7 @@ use kv_overload::{Account, Charge, Kind, SMALL_BYTES, convert};
 use kv_state::v2;
 use kv_state::v2::tree::MAX_TTL_SECONDS;
 use kv_state::v2::watchers::WatchOptions;
-use kv_state::v2::{Code, INSUFFICIENT, NodePath, Refusal, page};
+use kv_state::v2::{Code, INSUFFICIENT, NodePath, V2Error, page};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::mpsc;
@@ -53,7 +53,7 @@ pub(crate) async fn serve(member: &Arc<Member>, request: BufferedRequest) -> Res
     response.unwrap_or_else(|refusal| refuse(&refusal))
 }
 
-pub(crate) fn refuse(refusal: &Refusal) -> Response<Body> {
+pub(crate) fn refuse(refusal: &V2Error) -> Response<Body> {
     let status = StatusCode::from_u16(refusal.code.status());
     let status = status.expect("the table has only valid HTTP status codes");
     let mut response = answer(status, JSON, format!("{refusal}\n"));
@@ -76,12 +76,12 @@ async fn run(
     member: &Arc<Member>,
     request: BufferedRequest,
     method: &Method,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, V2Error> {
     let login = Login::of(&request);
     let path = request.uri().path();
     let path = key(path.strip_prefix("/v2/keys").unwrap_or(path))?;
     if member.config.serves_discovery && registry::is_list(&path) {
-        return Err(Refusal::of_request(Code::Unauthorized, INSUFFICIENT));
+        return Err(V2Error::of_request(Code::Unauthorized, INSUFFICIENT));
     }
 
     let form = Form::read(&request)?;
@@ -102,7 +102,7 @@ async fn run(
         _ => reads,
     };
     if !is_allowed {
-        return Err(Refusal::of_request(Code::Unauthorized, INSUFFICIENT));
+        return Err(V2Error::of_request(Code::Unauthorized, INSUFFICIENT));
     }
 
     // The check of the permissions has verified the user.
@@ -134,7 +134,7 @@ async fn run(
 }
 
 /// Removes the value that a write has found, for a client that may not read it. A `refresh` repeats that value.
-fn hide_stored_value(applied: &mut Result<Arc<V2Event>, Refusal>, refresh: bool) {
+fn hide_stored_value(applied: &mut Result<Arc<V2Event>, V2Error>, refresh: bool) {
     match applied {
         Ok(event) => {
             let event = Arc::make_mut(event);
@@ -150,8 +150,8 @@ fn hide_stored_value(applied: &mut Result<Arc<V2Event>, Refusal>, refresh: bool)
 
 /// Converts a key from the URL to its path in the store. `..` is resolved before the prefix is added, so a client
 /// cannot escape from the key space.
-fn key(path: &str) -> Result<String, Refusal> {
-    let refuse = |reason: String| Refusal::of_request(Code::InvalidField, reason);
+fn key(path: &str) -> Result<String, V2Error> {
+    let refuse = |reason: String| V2Error::of_request(Code::InvalidField, reason);
     let path = form::decode(path, false).map_err(refuse)?;
     if path.contains('\0') {
         return Err(refuse("a key must not contain a NUL byte".into()));
@@ -161,7 +161,7 @@ fn key(path: &str) -> Result<String, Refusal> {
     Ok(format!("{}{}", v2::KEYS, inside.trim_end_matches('/')))
 }
 
-fn parse(method: &Method, path: &str, form: &Form) -> Result<(Operation, bool), Refusal> {
+fn parse(method: &Method, path: &str, form: &Form) -> Result<(Operation, bool), V2Error> {
     let prev_index = form.number("prevIndex", Code::IndexNotNumber)?;
     let since = form.number("waitIndex", Code::IndexNotNumber)?;
     let switches = ["recursive", "sorted", "wait", "dir", "quorum", "stream"];
@@ -175,11 +175,11 @@ fn parse(method: &Method, path: &str, form: &Form) -> Result<(Operation, bool), 
 
     if wait && method != Method::GET {
         let cause = r#""wait" can only be used with GET requests"#;
-        return Err(Refusal::of_request(Code::InvalidField, cause));
+        return Err(V2Error::of_request(Code::InvalidField, cause));
     }
     if form.get("prevValue") == Some("") {
         let cause = r#""prevValue" cannot be empty"#;
-        return Err(Refusal::of_request(Code::PrevValueRequired, cause));
+        return Err(V2Error::of_request(Code::PrevValueRequired, cause));
     }
 
     let quiet = form.bool("noValueOnSuccess")?;
@@ -188,11 +188,11 @@ fn parse(method: &Method, path: &str, form: &Form) -> Result<(Operation, bool), 
     let refresh = form.bool("refresh")?;
     if refresh && !form.text("value").is_empty() {
         let cause = "A value was provided on a refresh";
-        return Err(Refusal::of_request(Code::RefreshValue, cause));
+        return Err(V2Error::of_request(Code::RefreshValue, cause));
     }
     if refresh && ttl.is_none() {
         let cause = "No TTL value set";
-        return Err(Refusal::of_request(Code::RefreshTtlRequired, cause));
+        return Err(V2Error::of_request(Code::RefreshTtlRequired, cause));
     }
 
     let is_watch = method == Method::GET && wait && !quorum;
@@ -228,7 +228,7 @@ fn parse(method: &Method, path: &str, form: &Form) -> Result<(Operation, bool), 
 }
 
 /// Parses the `ttl` parameter, in seconds.
-fn ttl(form: &Form) -> Result<Option<u64>, Refusal> {
+fn ttl(form: &Form) -> Result<Option<u64>, V2Error> {
     if form.text("ttl").is_empty() {
         return Ok(None);
     }
@@ -236,7 +236,7 @@ fn ttl(form: &Form) -> Result<Option<u64>, Refusal> {
     let ttl = form.number("ttl", Code::TtlNotNumber)?;
     if ttl > MAX_TTL_SECONDS {
         let cause = format!("\"ttl\" exceeds the limit of {MAX_TTL_SECONDS} seconds");
-        return Err(Refusal::of_request(Code::TtlNotNumber, cause));
+        return Err(V2Error::of_request(Code::TtlNotNumber, cause));
     }
     Ok(Some(ttl))
 }
@@ -258,7 +258,7 @@ async fn get(
     recursive: bool,
     reads_children: bool,
     account: &Arc<Account>,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, V2Error> {
     // Wait before the listing starts, because it keeps old nodes in memory. Its chunks never wait.
     let bytes = member.node.machine().v2.read(path).map(str::len);
     let bytes = bytes.unwrap_or(SMALL_BYTES);
@@ -331,7 +331,7 @@ impl Listener {
 }
 
 /// Starts a watch. Sends the headers immediately, and each event when it happens.
-fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Body>, Refusal> {
+fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Body>, V2Error> {
     let member = listener.member.clone();
     let account = listener.account.clone();
     let (sender, mut queue) = mpsc::channel(if watch_options.stream {

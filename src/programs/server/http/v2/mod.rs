@@ -27,7 +27,7 @@ use kv_net::{Remote, RequestBody};
 use kv_overload::{Account, Kind};
 use kv_state::machine::Reply;
 use kv_state::v2::tree::path_bytes;
-use kv_state::v2::{Code, Refusal};
+use kv_state::v2::{Code, V2Error};
 use serde_json::json;
 
 use self::auth::Login;
@@ -158,7 +158,7 @@ fn no_credentials() -> Response<Body> {
 }
 
 /// Like [`propose_for`], with the member's own account.
-async fn propose(member: &Member, request: V2Request) -> Result<Arc<V2Event>, Refusal> {
+async fn propose(member: &Member, request: V2Request) -> Result<Arc<V2Event>, V2Error> {
     propose_for(member, request, &Arc::default()).await
 }
 
@@ -167,13 +167,13 @@ async fn propose_for(
     member: &Member,
     request: V2Request,
     account: &Arc<Account>,
-) -> Result<Arc<V2Event>, Refusal> {
+) -> Result<Arc<V2Event>, V2Error> {
     let most = member.config.max_request_bytes;
     if path_bytes(&request) > most {
         let cause = format!(
             "the length of the path times its levels exceeds {most} bytes; use a shorter path"
         );
-        return Err(Refusal::of_request(Code::InvalidField, cause));
+        return Err(V2Error::of_request(Code::InvalidField, cause));
     }
 
     let mut memory = account.charge(Kind::Responses);
@@ -184,6 +184,6 @@ async fn propose_for(
     }
 }
 
-fn raft_refusal(error: &Error) -> Refusal {
-    Refusal::of_request(Code::RaftInternal, error.to_string())
+fn raft_refusal(error: &Error) -> V2Error {
+    V2Error::of_request(Code::RaftInternal, error.to_string())
 }

@@ -9,7 +9,7 @@ use http::{Method, Request, Response, StatusCode, Uri, header};
 use kv_api::kvpb::{V2Action, V2Request};
 use kv_net::{Remote, RequestBody};
 use kv_state::v2;
-use kv_state::v2::{NodePath, Refusal};
+use kv_state::v2::{NodePath, V2Error};
 
 use super::form::Form;
 use super::{BufferedRequest, propose, read_request};
@@ -122,7 +122,7 @@ async fn create(
     }
 }
 
-async fn begin(member: &Member, token: &str, size: u64) -> Result<(), Refusal> {
+async fn begin(member: &Member, token: &str, size: u64) -> Result<(), V2Error> {
     let directory = format!("{}{DIRECTORY}/{token}", v2::KEYS);
     let request = V2Request {
         action: V2Action::Create as i32,

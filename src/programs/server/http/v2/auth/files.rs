@@ -3,7 +3,7 @@
 use http::StatusCode;
 use kv_api::kvpb::{V2Action, V2Request};
 use kv_state::v2::tree::auth_path;
-use kv_state::v2::{Code, Refusal};
+use kv_state::v2::{Code, V2Error};
 
 use super::super::propose;
 use super::HttpError;
@@ -92,7 +92,7 @@ pub(crate) async fn remove(member: &Member, name: &str) -> Result<bool, HttpErro
 }
 
 /// Logs an unexpected store error and converts it to an internal server error.
-fn internal_error(refusal: &Refusal) -> HttpError {
+fn internal_error(refusal: &V2Error) -> HttpError {
     tracing::warn!(error = %refusal, "cannot change users or roles of the v2 API");
     let status = StatusCode::INTERNAL_SERVER_ERROR;
     (status, "Internal Server Error".into())
