@@ -184,10 +184,10 @@ pub(crate) struct Connection {
     pub(crate) stop: CancellationToken,
 }
 
-pub type Failure = Box<dyn Error + Send + Sync>;
+pub type BoxError = Box<dyn Error + Send + Sync>;
 
 impl Connection {
-    pub(crate) async fn run(self, mut stream: Stream) -> Result<(), Failure> {
+    pub(crate) async fn run(self, mut stream: Stream) -> Result<(), BoxError> {
         let deadline = Instant::now() + tls::TIMEOUT;
         match self.greet(&mut stream).await? {
             // Box the future of a TLS connection, so that it does not enlarge the future of a connection without TLS.
@@ -210,7 +210,7 @@ impl Connection {
     }
 
     /// Performs the TLS handshake, then serves HTTP on the encrypted stream.
-    async fn run_secure(mut self, stream: Stream, deadline: Instant) -> Result<(), Failure> {
+    async fn run_secure(mut self, stream: Stream, deadline: Instant) -> Result<(), BoxError> {
         let Some(tls) = self.tls.take() else {
             return Ok(());
         };
@@ -234,7 +234,7 @@ impl Connection {
         self.speak_as(spoken, stream).await
     }
 
-    async fn speak_as(self, spoken: Protocol, stream: Stream) -> Result<(), Failure> {
+    async fn speak_as(self, spoken: Protocol, stream: Stream) -> Result<(), BoxError> {
         let http2 = match spoken {
             Protocol::Http1 if self.settings.http1 => false,
             Protocol::Http2 if self.settings.http2 => true,
@@ -269,7 +269,7 @@ impl Connection {
         }
     }
 
-    async fn speak<IO>(self, io: IO, http2: bool) -> Result<(), Failure>
+    async fn speak<IO>(self, io: IO, http2: bool) -> Result<(), BoxError>
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {

@@ -27,7 +27,7 @@ pub use dial::{Dialer, Page};
 pub use dns::lookup_srv;
 #[cfg(feature = "testing")]
 pub use http::serve_stream;
-pub use http::{DynService, Failure, RequestBody, Service, Settings};
+pub use http::{BoxError, DynService, RequestBody, Service, Settings};
 pub use kv_overload::Remote;
 pub use listen::{Bound, raise_file_limit, serve};
 pub use pool::Pool;

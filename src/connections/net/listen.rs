@@ -13,7 +13,7 @@ use std::{fs, io};
 
 use kv_interfaces::os_text;
 use kv_overload::Remote;
-use kv_overload::connections::{Seldom, Slot, Source, connection_limit};
+use kv_overload::connections::{ClientAddress, Seldom, Slot, connection_limit};
 use kv_runtime::task::{Boxed, Tracker, boxed};
 use kv_runtime::{os, process_memory};
 use rustix::io::Errno;
@@ -306,7 +306,7 @@ async fn accept(
         }
 
         let ip = address.map(|address| address.ip());
-        if let Some(slot) = Slot::open(Source { ip, is_essential }, limit) {
+        if let Some(slot) = Slot::open(ClientAddress { ip, is_essential }, limit) {
             let address = address.map_or("@".into(), |address| address.to_string());
             start(stream, Remote::accepted(address, Some(Arc::new(slot))));
         }

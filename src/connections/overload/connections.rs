@@ -52,7 +52,7 @@ pub fn connection_limit() -> usize {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Source {
+pub struct ClientAddress {
     /// `None` for a Unix socket.
     pub ip: Option<IpAddr>,
     /// See `kv_net::Settings::is_essential`.
@@ -61,7 +61,7 @@ pub struct Source {
 
 struct Open {
     total: usize,
-    by_source: BTreeMap<Source, usize>,
+    by_source: BTreeMap<ClientAddress, usize>,
 }
 
 impl Open {
@@ -73,7 +73,7 @@ impl Open {
     }
 
     /// Counts a new connection, or returns false if it has to be closed.
-    fn add(&mut self, source: Source, limit: usize, lacks_memory: bool) -> bool {
+    fn add(&mut self, source: ClientAddress, limit: usize, lacks_memory: bool) -> bool {
         let has_many = self.by_source.get(&source) >= Some(&MANY_CONNECTIONS);
         let is_short = lacks_memory || self.total >= limit - limit / 32;
         let exceeds_share = has_many && is_short;
@@ -89,11 +89,11 @@ impl Open {
 }
 
 /// Counts a connection as open until it is dropped.
-pub struct Slot(Source);
+pub struct Slot(ClientAddress);
 
 impl Slot {
     /// Returns `None` if the connection has to be closed.
-    pub fn open(source: Source, limit: usize) -> Option<Slot> {
+    pub fn open(source: ClientAddress, limit: usize) -> Option<Slot> {
         let mut open = OPEN.lock();
         if open.add(source, limit, BUDGET.is_nearly_full()) {
             return Some(Slot(source));
@@ -134,7 +134,7 @@ mod tests {
         let mut open = Open::new();
         let mut accepted = |host: u8, is_essential, lacks_memory| {
             let ip = Some([10, 0, 0, host].into());
-            let source = Source { ip, is_essential };
+            let source = ClientAddress { ip, is_essential };
             std::iter::repeat_with(|| open.add(source, 8000, lacks_memory))
                 .take_while(|is_open| *is_open)
                 .count()

@@ -11,7 +11,7 @@ use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
 use http_body::Body;
 use kv_api::etcdserverpb::LeaseKeepAliveRequest;
-use kv_net::Failure;
+use kv_net::BoxError;
 use kv_net::rpc::Inbound;
 use kv_overload::{Charge, Kind};
 use tokio::task::coop::unconstrained;
@@ -26,7 +26,7 @@ pub const MAX_RUNNING: usize = 64;
 /// Returns the lease IDs that a client sends on a keep-alive stream.
 pub fn ids<B>(requests: Inbound<B>) -> impl Stream<Item = Result<i64, Status>>
 where
-    B: Body<Data = Bytes, Error: Into<Failure>> + Unpin,
+    B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin,
 {
     stream::try_unfold(requests, |mut requests| async move {
         let request = requests.message::<LeaseKeepAliveRequest>().await;

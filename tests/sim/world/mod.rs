@@ -15,7 +15,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use kv_net::Url;
 use kv_raft::{InitialCluster, InitialFlags, InitialState, Node, Timing};
-use kv_storage::testing::sim_disk::{Failure, SimDisk};
+use kv_storage::testing::sim_disk::{InjectedError, SimDisk};
 
 use super::checker::check_run;
 use super::history::Recorder;
@@ -687,9 +687,9 @@ impl World {
             16 if is_up => {
                 let steps = self.rng.u64(..100);
                 let failure = if self.rng.bool() {
-                    Failure::Io
+                    InjectedError::Io
                 } else {
-                    Failure::NoSpace
+                    InjectedError::NoSpace
                 };
                 self.log(|| format!("the disk of m{host} fails in {steps} steps: {failure:?}"));
                 member.disk.fail_at(steps, failure);

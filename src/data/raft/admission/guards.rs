@@ -13,7 +13,7 @@ use kv_interfaces::{Fault, RECOVER_LOSS, reason};
 
 use super::Roster;
 use super::decide::describe;
-use super::judge::{Proof, Source, Standing};
+use super::judge::{FoundVia, Proof, Standing};
 use super::newcomer::MIN_PAUSE;
 use crate::log::entry::Peer;
 use crate::node::Node;
@@ -74,7 +74,7 @@ impl Standing {
     }
 
     /// Returns the error of a member that must not run beside `other`.
-    pub fn second_cluster(&self, other: &Roster, source: Source, proof: Proof) -> Fault {
+    pub fn second_cluster(&self, other: &Roster, source: FoundVia, proof: Proof) -> Fault {
         let other = describe(std::slice::from_ref(other));
         let proof = proof.text();
         let flag = match source {
@@ -83,9 +83,9 @@ impl Standing {
                     "the other members have a leader ({other}: {proof})"
                 ));
             }
-            Source::Join => "--join",
-            Source::InitialCluster => "--initial-cluster",
-            Source::Members | Source::Caller => {
+            FoundVia::Join => "--join",
+            FoundVia::InitialCluster => "--initial-cluster",
+            FoundVia::Members | FoundVia::Caller => {
                 return Fault::Diverged(format!(
                     "the cluster of this member runs without it ({other}): {proof}. The files of this member are kept, and \
                      may have the only copy of some writes"

@@ -11,7 +11,7 @@ use kv_api::kvpb::{Membership, membership};
 use kv_interfaces::tables::Batch;
 use kv_state::cluster::{Cluster, cluster_id, member_id, restored_cluster_id};
 
-use super::{Roster, Ruling, Source, Standing};
+use super::{FoundVia, Roster, Ruling, Standing};
 use crate::identity::Identity;
 
 /// Each further step takes about 30 times as long.
@@ -266,7 +266,7 @@ impl Disk {
         let machines = (self.own.machine, other.own.machine);
         for has_leader in [false, true] {
             roster.has_leader = has_leader;
-            let ruling = standing.judge(&own_urls, &roster, Source::Caller);
+            let ruling = standing.judge(&own_urls, &roster, FoundVia::Caller);
             let is_own = other.data.origin == self.data.origin;
             assert!(
                 ruling == Ruling::Report || ruling == Ruling::Run && is_own,
@@ -275,11 +275,11 @@ impl Disk {
         }
 
         let meetings = [
-            (false, Source::Members, false),
-            (false, Source::Join, true),
-            (true, Source::InitialCluster, true),
-            (true, Source::Join, false),
-            (true, Source::Join, true),
+            (false, FoundVia::Members, false),
+            (false, FoundVia::Join, true),
+            (true, FoundVia::InitialCluster, true),
+            (true, FoundVia::Join, false),
+            (true, FoundVia::Join, true),
         ];
         for meeting @ (is_starting, source, has_leader) in meetings {
             standing.is_starting = is_starting;
@@ -289,7 +289,7 @@ impl Disk {
             let cases = [
                 self.is_replaced_by(&other.data, has_leader),
                 self.is_old_copy_of(&other.data),
-                is_starting && source == Source::Join && has_leader && self.should_join(other),
+                is_starting && source == FoundVia::Join && has_leader && self.should_join(other),
             ];
             let is_right = match ruling {
                 Ruling::Exit(_) => cases.contains(&true),
@@ -311,7 +311,7 @@ impl Disk {
         standing.is_starting = false;
         standing.is_unwritten = true;
         !matches!(
-            standing.judge(&own_urls, &roster, Source::Join),
+            standing.judge(&own_urls, &roster, FoundVia::Join),
             Ruling::Run | Ruling::Report
         )
     }

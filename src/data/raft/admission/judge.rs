@@ -28,7 +28,7 @@ pub struct Standing {
 
 /// Where a member has the address of another cluster from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum FoundVia {
     /// Its own member list.
     Members,
     Join,
@@ -58,14 +58,14 @@ pub enum Proof {
 
 impl Standing {
     /// `urls` are the peer URLs in this member's flags.
-    pub fn judge(&self, urls: &[String], other: &Roster, source: Source) -> Ruling {
+    pub fn judge(&self, urls: &[String], other: &Roster, source: FoundVia) -> Ruling {
         if self.belongs_to(other) && !self.is_split_from(other, source) {
             return Ruling::Run;
         }
 
         // A forced backup on a spare machine calls with the same proof as a real recovery. Only an address that this
         // member was given shows that the operator has chosen that side. So a call cannot end a member with a write.
-        let may_exit = source != Source::Caller || self.is_unwritten && !self.has_others();
+        let may_exit = source != FoundVia::Caller || self.is_unwritten && !self.has_others();
         match self.find_proof(urls, other, source) {
             Some(proof) if may_exit => Ruling::Exit(proof),
             _ => Ruling::Report,
@@ -73,7 +73,7 @@ impl Standing {
     }
 
     /// A removal by the member's own cluster needs no proof here: it arrives through the peer protocol.
-    fn find_proof(&self, urls: &[String], other: &Roster, source: Source) -> Option<Proof> {
+    fn find_proof(&self, urls: &[String], other: &Roster, source: FoundVia) -> Option<Proof> {
         let is_alone = !self.has_others();
         let starts_alone = is_alone && self.is_starting && self.sees_working(other);
 
@@ -85,7 +85,7 @@ impl Standing {
             Some(Proof::Replaced)
         } else if is_alone && self.is_empty_founder() && other.has_had(self.own.member_id, urls) {
             Some(Proof::FoundedAgain)
-        } else if starts_alone && source == Source::Join && other.started().count() > 1 {
+        } else if starts_alone && source == FoundVia::Join && other.started().count() > 1 {
             Some(Proof::ShouldJoin)
         } else {
             (starts_alone && self.yields(urls, other)).then_some(Proof::NoNewWrite)
@@ -117,10 +117,10 @@ impl Standing {
     }
 
     /// Returns true if one side is a lone member that lacks members of the other, although both have one incarnation.
-    fn is_split_from(&self, other: &Roster, source: Source) -> bool {
+    fn is_split_from(&self, other: &Roster, source: FoundVia) -> bool {
         let has_grown = other.members.iter().any(|new| !self.cluster.knows(new.id));
         has_grown && !self.has_others()
-            || source == Source::Members && !other.knows(self.own.member_id)
+            || source == FoundVia::Members && !other.knows(self.own.member_id)
     }
 
     /// If each side has a change of members that the other lacks, either can be the copy.

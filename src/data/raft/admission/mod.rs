@@ -31,7 +31,7 @@ use tracing::{info, warn};
 pub(crate) use self::decide::Files;
 use self::decide::{Action, Flags, HAS_DATA, OTHER_TOKEN, Question, combine, decide};
 pub use self::decide::{Mode, Reply};
-pub use self::judge::{Proof, Ruling, Source, Standing};
+pub use self::judge::{FoundVia, Proof, Ruling, Standing};
 pub use self::newcomer::Newcomer;
 use self::newcomer::{LOG_INTERVAL, MAX_PAUSE, MIN_PAUSE, wait_for_disk};
 use self::repair::Repair;

@@ -122,7 +122,7 @@ fn remove_empty(dirs: &[PathBuf]) {
 }
 
 /// A function that reads a snapshot. It passes all records to a callback, and returns their summary.
-pub(crate) type Source<'a> =
+pub(crate) type ReadSnapshot<'a> =
     dyn FnMut(&mut dyn FnMut(Batch) -> Result<(), Fault>) -> Result<Status, ReadError> + 'a;
 
 /// A restore that has passed its checks.
@@ -134,7 +134,11 @@ pub struct Planned {
 impl Planned {
     /// Creates the member from `snapshot`, whose `status` was read before. After a failure, everything that was
     /// created is removed.
-    pub fn run_from(&self, status: &Status, snapshot: &mut Source<'_>) -> Result<(), ReadError> {
+    pub fn run_from(
+        &self,
+        status: &Status,
+        snapshot: &mut ReadSnapshot<'_>,
+    ) -> Result<(), ReadError> {
         let created = self.missing_dirs();
 
         // If the directory cannot be opened, delete no file: it may belong to another process.
@@ -186,7 +190,7 @@ impl Planned {
         &self,
         dir: &DataDir,
         status: &Status,
-        snapshot: &mut Source<'_>,
+        snapshot: &mut ReadSnapshot<'_>,
     ) -> Result<(), ReadError> {
         let identity = self.identity(status);
         let start = Position {

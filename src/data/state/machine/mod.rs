@@ -48,7 +48,7 @@ use snapshot::SmallTables;
 use crate::auth::{Auth, Who};
 use crate::cluster::Cluster;
 use crate::lease::{LeaseId, Lessor};
-use crate::mvcc::origin::Source;
+use crate::mvcc::origin::OriginRef;
 use crate::mvcc::{Checkpoint, Event, EventType, Loaded, RangeScan, Store, Values};
 use crate::v2;
 
@@ -568,7 +568,7 @@ impl Machine {
         let count = keys.len();
         let deleted = self
             .store
-            .delete_keys(batch, keys, Source { origin, lease });
+            .delete_keys(batch, keys, OriginRef { origin, lease });
         debug_assert_eq!(deleted, count, "every key of a lease exists");
 
         self.lessor.revoke(batch, id)?;

@@ -41,16 +41,16 @@ pub(crate) const NAME_BYTES: usize = 64;
 
 /// The origin of a change, as the state machine passes it to the store.
 #[derive(Clone, Copy)]
-pub struct Source<'a> {
+pub struct OriginRef<'a> {
     pub(crate) origin: &'a Origin,
     /// The lease ID to store with the change. It overrides the one in `origin`, because one proposal can expire many
     /// leases.
     pub(crate) lease: i64,
 }
 
-impl<'a> From<&'a Origin> for Source<'a> {
-    fn from(origin: &'a Origin) -> Source<'a> {
-        Source { origin, lease: 0 }
+impl<'a> From<&'a Origin> for OriginRef<'a> {
+    fn from(origin: &'a Origin) -> OriginRef<'a> {
+        OriginRef { origin, lease: 0 }
     }
 }
 
@@ -59,7 +59,7 @@ fn has_lease(kind: Kind) -> bool {
 }
 
 /// Encodes the origin of a change with its length. These bytes are the start of a stored record.
-pub(super) fn encode(Source { origin, lease }: Source<'_>) -> Vec<u8> {
+pub(super) fn encode(OriginRef { origin, lease }: OriginRef<'_>) -> Vec<u8> {
     let mut out = Vec::with_capacity(48);
     out.extend_from_slice(&[0; 2]);
     match origin.kind() {
@@ -291,7 +291,7 @@ mod tests {
 
     fn stored(origin: &Origin) -> (Origin, usize) {
         let lease = origin.lease;
-        let bytes = encode(Source { origin, lease });
+        let bytes = encode(OriginRef { origin, lease });
         (decode(&bytes[2..]).expect("readable"), bytes.len())
     }
 

@@ -20,7 +20,7 @@ use prost::Message;
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use super::index::Version;
-use super::origin::Source;
+use super::origin::OriginRef;
 use super::{Event, Revision, origin};
 
 pub const KEY_BYTES: usize = 12;
@@ -246,7 +246,7 @@ pub struct Encoder {
 const TOMBSTONE_BUFFER_BYTES: usize = 64 << 10;
 
 impl Encoder {
-    pub fn new<'a>(source: impl Into<Source<'a>>) -> Encoder {
+    pub fn new<'a>(source: impl Into<OriginRef<'a>>) -> Encoder {
         Encoder {
             origin: origin::encode(source.into()),
             tombstones: BytesMut::new(),

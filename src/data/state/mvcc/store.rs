@@ -27,7 +27,7 @@ use super::cache::Cache;
 use super::checkpoint::Loaded;
 use super::compact::Compactor;
 use super::index::{Handle, Index, Version};
-use super::origin::Source;
+use super::origin::OriginRef;
 use super::pin::Pin;
 use super::range::{RangeScan, header};
 use super::record::{Encoder, Pages};
@@ -260,7 +260,7 @@ impl Store {
         &mut self,
         batch: &mut Batch,
         mut keys: Vec<impl AsRef<[u8]>>,
-        source: impl Into<Source<'a>>,
+        source: impl Into<OriginRef<'a>>,
     ) -> usize {
         keys.sort_unstable_by(|a, b| a.as_ref().cmp(b.as_ref()));
         metrics::DELETES.inc_by(keys.len() as u64);
@@ -306,7 +306,7 @@ impl Store {
         self.ranges.push(scan);
     }
 
-    pub(super) fn begin<'a>(&self, source: impl Into<Source<'a>>) -> Change {
+    pub(super) fn begin<'a>(&self, source: impl Into<OriginRef<'a>>) -> Change {
         Change {
             next: Revision::after(self.revision),
             encoder: Encoder::new(source),

@@ -10,7 +10,7 @@ use kv_runtime::testing::seed::test_seed;
 use kv_runtime::testing::wait::block_until;
 
 use super::*;
-use crate::testing::sim_disk::{Failure, SimDisk};
+use crate::testing::sim_disk::{InjectedError, SimDisk};
 
 const DIR: &str = "/snap";
 
@@ -257,8 +257,8 @@ fn after_any_crash_the_tables_end_at_an_entry_and_have_all_that_was_flushed() {
             let mut flushed = 0;
             for _ in 0..12 {
                 match random.u8(..4) {
-                    0 => disk.fail_at(random.u64(..150), Failure::Io),
-                    1 => disk.fail_at(random.u64(..150), Failure::NoSpace),
+                    0 => disk.fail_at(random.u64(..150), InjectedError::Io),
+                    1 => disk.fail_at(random.u64(..150), InjectedError::NoSpace),
                     _ => {}
                 }
                 disk.cut_at(random.u64(..150));
@@ -350,7 +350,7 @@ fn a_failed_write_is_reported_once_and_ends_all_flushes() {
     let tables = Tables::open(Arc::new(disk.clone()), dir, lazy(), durable, fatal).unwrap();
     tables.write(put(1, "one"), 1);
     tables.flush().unwrap();
-    disk.fail_at(0, Failure::NoSpace);
+    disk.fail_at(0, InjectedError::NoSpace);
     tables.write(put(2, "two"), 2);
     let full = tables.flush().unwrap_err().to_string();
     assert_eq!(

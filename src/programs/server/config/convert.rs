@@ -11,7 +11,7 @@ use kv_state::machine::command::Quota;
 use kv_text::go;
 
 use super::host::PortFlags;
-use super::source::Source;
+use super::source::DiscoveryMethod;
 use super::{Config, FlagValues, Retention, bootstrap, gates};
 
 /// Valid values of `--bcrypt-cost`. Any other value is replaced by the default.
@@ -106,13 +106,13 @@ fn compact_hash_check(typed: &FlagValues) -> Result<Duration, String> {
 }
 
 /// Returns the discovery source. Validation ensures that there is at most one.
-pub(super) fn discovery(typed: &FlagValues) -> Option<Source> {
+pub(super) fn discovery(typed: &FlagValues) -> Option<DiscoveryMethod> {
     if !typed.discovery_srv.is_empty() {
-        Some(Source::Domain)
+        Some(DiscoveryMethod::Domain)
     } else if !typed.discovery_endpoints.is_empty() {
-        Some(Source::Service)
+        Some(DiscoveryMethod::Service)
     } else {
-        (!typed.discovery_url.is_empty()).then_some(Source::Directory)
+        (!typed.discovery_url.is_empty()).then_some(DiscoveryMethod::Directory)
     }
 }
 

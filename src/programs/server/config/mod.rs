@@ -51,7 +51,7 @@ use self::gates::Gates;
 pub(crate) use self::host::is_secure_twin;
 pub(crate) use self::logging::{LogRefusal, logging};
 pub(crate) use self::retention::Retention;
-use self::source::Source;
+use self::source::DiscoveryMethod;
 use super::flags::FlagValues;
 use super::priority::Priorities;
 
@@ -68,7 +68,7 @@ pub struct Config {
     pub(crate) wal_dir: Option<PathBuf>,
     pub(crate) initial_cluster: InitialCluster,
     /// How to discover the initial members if `initial_cluster` does not list them.
-    pub(crate) discovery: Option<Source>,
+    pub(crate) discovery: Option<DiscoveryMethod>,
     pub(crate) existing: bool,
     pub(crate) force_new_cluster: bool,
     pub(crate) raise_revision: bool,

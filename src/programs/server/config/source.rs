@@ -4,7 +4,7 @@ use kv_net::{Address, Target};
 
 /// A discovery method.
 #[derive(Clone, Debug)]
-pub(crate) enum Source {
+pub(crate) enum DiscoveryMethod {
     /// DNS discovery: a domain with SRV records of the members.
     Domain,
     /// v3 discovery: another cluster where the new members register.

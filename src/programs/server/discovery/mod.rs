@@ -21,7 +21,7 @@ use kv_state::cluster;
 use tracing::{info, warn};
 
 use super::config::Config;
-use super::config::source::{Directory, Source};
+use super::config::source::{Directory, DiscoveryMethod};
 
 /// The longest pause between two attempts to reach the discovery service. The pause grows exponentially up to this
 /// limit.
@@ -55,16 +55,16 @@ impl DiscoveryError {
 
 /// Why one discovery attempt failed.
 #[derive(Debug)]
-enum Failure {
+enum AttemptError {
     /// Discovery has failed permanently, so the attempt is not retried.
     Final(DiscoveryError),
     /// The discovery service is unavailable, so the attempt is retried.
     Transient(String),
 }
 
-impl Failure {
-    fn permanent(reason: impl Into<Reason>) -> Failure {
-        Failure::Final(DiscoveryError::Other(reason.into()))
+impl AttemptError {
+    fn permanent(reason: impl Into<Reason>) -> AttemptError {
+        AttemptError::Final(DiscoveryError::Other(reason.into()))
     }
 }
 
@@ -102,14 +102,14 @@ pub(crate) async fn complete(
 
     let mut found = config.clone();
     let cluster = match source {
-        Source::Domain => srv::find(config, is_member).await?,
-        Source::Service => {
+        DiscoveryMethod::Domain => srv::find(config, is_member).await?,
+        DiscoveryMethod::Service => {
             found.flags.token.clone_from(&config.discovery_token);
             let own = is_member.then(|| OwnEntry::new(config, &found.token));
             let registry = v3::Registry::open(config).await?;
             with_retries(|| registry.join(own.as_ref())).await?
         }
-        Source::Directory => {
+        DiscoveryMethod::Directory => {
             let directory = Directory::parse(&config.discovery_url, &config.discovery_proxy)?;
             found.flags.token.clone_from(&config.discovery_url);
             let own = is_member.then(|| OwnEntry::new(config, &found.token));
@@ -127,14 +127,14 @@ pub(crate) async fn complete(
 
 /// Retries transient failures with exponential backoff.
 async fn with_retries(
-    join: impl AsyncFn() -> Result<String, Failure>,
+    join: impl AsyncFn() -> Result<String, AttemptError>,
 ) -> Result<String, DiscoveryError> {
     let mut pause = Duration::from_secs(2);
     loop {
         match join().await {
             Ok(found) => return Ok(found),
-            Err(Failure::Final(refusal)) => return Err(refusal),
-            Err(Failure::Transient(reason)) => {
+            Err(AttemptError::Final(refusal)) => return Err(refusal),
+            Err(AttemptError::Transient(reason)) => {
                 warn!(error = reason, "retry-after" = ?pause, "cannot reach the discovery service; retrying");
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(MAX_BACKOFF);
@@ -148,7 +148,7 @@ fn unregistered<'a>(
     members: &[(String, String)],
     size: usize,
     own: Option<&'a OwnEntry>,
-) -> Result<Option<&'a OwnEntry>, Failure> {
+) -> Result<Option<&'a OwnEntry>, AttemptError> {
     let own = own.filter(|own| members.iter().all(|(name, _)| *name != own.key()));
     if own.is_some() {
         cluster_of(members, size, own)?;
@@ -162,7 +162,7 @@ fn cluster_of(
     members: &[(String, String)],
     size: usize,
     own: Option<&OwnEntry>,
-) -> Result<Option<String>, Failure> {
+) -> Result<Option<String>, AttemptError> {
     if members.len() < size {
         let found = members.len();
         let needed = size - members.len();
@@ -180,22 +180,22 @@ fn cluster_of(
     let id = own.map(OwnEntry::key);
     let is_left_out = id.is_some_and(|id| members.iter().all(|(name, _)| *name != id));
     if is_left_out {
-        return Err(Failure::Final(DiscoveryError::Full(cluster)));
+        return Err(AttemptError::Final(DiscoveryError::Full(cluster)));
     }
 
     let names = Url::parse_members(&cluster);
-    let names = names.map_err(|reason| Failure::permanent(reason.context("discovery")))?;
+    let names = names.map_err(|reason| AttemptError::permanent(reason.context("discovery")))?;
     if names.len() == size {
         Ok(Some(cluster))
     } else {
-        Err(Failure::permanent("discovery: found duplicate name"))
+        Err(AttemptError::permanent("discovery: found duplicate name"))
     }
 }
 
 /// Parses the cluster size that the operator has stored in the registry.
-fn read_size(text: &str) -> Result<usize, Failure> {
+fn read_size(text: &str) -> Result<usize, AttemptError> {
     let size = text.trim().parse::<usize>().ok().filter(|size| *size > 0);
-    size.ok_or_else(|| Failure::permanent("discovery: size key is bad"))
+    size.ok_or_else(|| AttemptError::permanent("discovery: size key is bad"))
 }
 
 #[cfg(test)]
@@ -221,8 +221,8 @@ mod tests {
             (4, Some(0xa), Ok(None)),
         ];
         let refusal = |failure| match failure {
-            Failure::Final(refusal) => refusal,
-            Failure::Transient(reason) => panic!("{reason}"),
+            AttemptError::Final(refusal) => refusal,
+            AttemptError::Transient(reason) => panic!("{reason}"),
         };
         for (size, id, expected) in cases {
             let found = cluster_of(&members, size, id.map(own).as_ref()).map_err(refusal);

@@ -8,7 +8,7 @@ use http_body_util::Full;
 use kv_net::{Dialer, Page};
 use serde_json::Value;
 
-use super::{Failure, OwnEntry, cluster_of, read_size, unregistered};
+use super::{AttemptError, OwnEntry, cluster_of, read_size, unregistered};
 use crate::config::source::Directory;
 
 /// Timeout for one request. It is short because failed requests are retried. A watch has a timeout of one minute.
@@ -33,7 +33,7 @@ impl Registry {
         rest: &str,
         body: String,
         timeout: Duration,
-    ) -> Result<Page, Failure> {
+    ) -> Result<Page, AttemptError> {
         let request = Request::builder()
             .method(method)
             .uri(format!("{}{rest}", self.directory.path))
@@ -43,36 +43,36 @@ impl Registry {
                 HeaderValue::from_static("application/x-www-form-urlencoded"),
             )
             .body(Full::new(Bytes::from(body)));
-        let request = request.map_err(|error| Failure::permanent(error.to_string()))?;
+        let request = request.map_err(|error| AttemptError::permanent(error.to_string()))?;
 
         let page = self
             .dialer
             .fetch(&self.directory.target, request, timeout)
             .await;
-        page.map_err(|error| Failure::Transient(error.to_string()))
+        page.map_err(|error| AttemptError::Transient(error.to_string()))
     }
 
-    async fn get(&self, rest: &str, timeout: Duration) -> Result<(Page, Value), Failure> {
+    async fn get(&self, rest: &str, timeout: Duration) -> Result<(Page, Value), AttemptError> {
         let page = self.send(Method::GET, rest, String::new(), timeout).await?;
         if page.status.is_server_error() {
-            return Err(Failure::Transient(page.text()));
+            return Err(AttemptError::Transient(page.text()));
         }
 
-        let bad = |_| Failure::permanent("discovery: bad discovery endpoint");
+        let bad = |_| AttemptError::permanent("discovery: bad discovery endpoint");
         let value = serde_json::from_slice(&page.body).map_err(bad)?;
         Ok((page, value))
     }
 
-    async fn size(&self) -> Result<usize, Failure> {
+    async fn size(&self) -> Result<usize, AttemptError> {
         let (page, value) = self.get("/_config/size", REQUEST_TIMEOUT).await?;
         if page.status == StatusCode::NOT_FOUND {
-            return Err(Failure::permanent("discovery: size key not found"));
+            return Err(AttemptError::permanent("discovery: size key not found"));
         }
         read_size(value["node"]["value"].as_str().unwrap_or_default())
     }
 
     /// Returns the registered members in registration order, and the store index of the listing.
-    async fn members(&self) -> Result<(Vec<(String, String)>, u64), Failure> {
+    async fn members(&self) -> Result<(Vec<(String, String)>, u64), AttemptError> {
         let (page, value) = self.get("", REQUEST_TIMEOUT).await?;
         let index = page.headers.get("x-etcd-index");
         let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
@@ -95,7 +95,7 @@ impl Registry {
     }
 
     /// Registers this member if `own` is given, and waits until the cluster is complete.
-    pub(crate) async fn join(&self, own: Option<&OwnEntry>) -> Result<String, Failure> {
+    pub(crate) async fn join(&self, own: Option<&OwnEntry>) -> Result<String, AttemptError> {
         let size = self.size().await?;
         let (members, _) = self.members().await?;
         if let Some(own) = unregistered(&members, size, own)? {
@@ -112,9 +112,9 @@ impl Registry {
             match page.status {
                 status if status.is_success() => {}
                 StatusCode::PRECONDITION_FAILED => {
-                    return Err(Failure::permanent("discovery: found duplicate id"));
+                    return Err(AttemptError::permanent("discovery: found duplicate id"));
                 }
-                _ => return Err(Failure::Transient(page.text())),
+                _ => return Err(AttemptError::Transient(page.text())),
             }
         }
 

@@ -6,7 +6,7 @@ use kv_client::{Client, Keepalive, Keys};
 use kv_interfaces::Reason;
 use kv_net::{Dialer, tls};
 
-use super::{Failure, OwnEntry, cluster_of, read_size, unregistered};
+use super::{AttemptError, OwnEntry, cluster_of, read_size, unregistered};
 use crate::config::Config;
 
 pub(crate) struct Registry {
@@ -14,8 +14,8 @@ pub(crate) struct Registry {
     token: String,
 }
 
-fn transient(error: kv_client::Error) -> Failure {
-    Failure::Transient(error.to_string())
+fn transient(error: kv_client::Error) -> AttemptError {
+    AttemptError::Transient(error.to_string())
 }
 
 impl Registry {
@@ -60,16 +60,16 @@ impl Registry {
         format!("/_etcd/registry/{}/{rest}", self.token)
     }
 
-    async fn size(&self) -> Result<usize, Failure> {
+    async fn size(&self) -> Result<usize, AttemptError> {
         let request = RangeRequest::one(self.path("_config/size"));
         let found = self.client.kv().range(request).await.map_err(transient)?;
         let size = found.kvs.first();
-        let missing = || Failure::permanent("discovery: size key not found");
+        let missing = || AttemptError::permanent("discovery: size key not found");
         read_size(&String::from_utf8_lossy(&size.ok_or_else(missing)?.value))
     }
 
     /// Returns the registered members in registration order, and the revision of the listing.
-    async fn members(&self) -> Result<(Vec<(String, String)>, i64), Failure> {
+    async fn members(&self) -> Result<(Vec<(String, String)>, i64), AttemptError> {
         let prefix = self.path("members/");
         let request = RangeRequest {
             sort_order: SortOrder::Ascend as i32,
@@ -88,7 +88,7 @@ impl Registry {
     }
 
     /// Registers this member if `own` is given, and waits until the cluster is complete.
-    pub(crate) async fn join(&self, own: Option<&OwnEntry>) -> Result<String, Failure> {
+    pub(crate) async fn join(&self, own: Option<&OwnEntry>) -> Result<String, AttemptError> {
         let size = self.size().await?;
         let (members, _) = self.members().await?;
         if let Some(own) = unregistered(&members, size, own)? {

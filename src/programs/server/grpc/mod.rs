@@ -51,7 +51,7 @@ use crate::grpc::call_metrics::CallMetrics;
 type Result<T, E = Status> = std::result::Result<T, E>;
 
 /// An error that occurred while reading a request body.
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A name that is parsed already makes the lookup cheap, which every unary call pays for.
 const PROBE: HeaderName = HeaderName::from_static(head::PROBE);
@@ -110,7 +110,7 @@ impl Grpc {
         remote: &Arc<Remote>,
     ) -> Result<(Bytes, Encoding, Charge)>
     where
-        B: http_body::Body<Data = Bytes, Error: Into<Failure>> + Unpin,
+        B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin,
     {
         let (mut metrics, mut call, mut charge) =
             self.begin(method, &headers, timeout, remote).await?;

@@ -20,7 +20,7 @@ use kv_net::rpc::{Encoding, Inbound, Method, head, message};
 use kv_overload::{Charge, Kind, call_bytes};
 use tonic::Status;
 
-use super::{Failure, Grpc, Result, decode, election, health, kv, lease, snapshot, watch};
+use super::{BoxError, Grpc, Result, decode, election, health, kv, lease, snapshot, watch};
 use crate::audit;
 use crate::body::{Body, with_trailers};
 use crate::call::Call;
@@ -37,7 +37,7 @@ impl Grpc {
         remote: &Arc<Remote>,
     ) -> Response<Body>
     where
-        B: http_body::Body<Data = Bytes, Error: Into<Failure>> + Send + 'static,
+        B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
         let (mut metrics, call, mut charge) =
             match self.begin(method, &headers, timeout, remote).await {

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use kv_interfaces::Fault;
 use kv_metrics as metrics;
 use kv_net::Url;
-use kv_raft::admission::{Proof, Reply, Roster, Ruling, Source, Standing};
+use kv_raft::admission::{FoundVia, Proof, Reply, Roster, Ruling, Standing};
 use kv_runtime::signals::ShutdownCause;
 use tracing::{info, warn};
 
@@ -33,14 +33,14 @@ type Report = BTreeSet<(String, bool)>;
 /// An address at which another cluster may run.
 pub(super) struct Lead {
     pub(super) url: Url,
-    pub(super) source: Source,
+    pub(super) source: FoundVia,
     /// The name that `--initial-cluster` has for the address. That flag is often years old, and its addresses may have
     /// other uses now. So the cluster must have a member with this name.
     pub(super) name: Option<String>,
 }
 
 impl Lead {
-    pub(super) fn all(urls: Vec<Url>, source: Source) -> Vec<Lead> {
+    pub(super) fn all(urls: Vec<Url>, source: FoundVia) -> Vec<Lead> {
         let lead = |url| Lead {
             url,
             source,
@@ -127,9 +127,9 @@ pub(super) async fn check(member: &Member) -> ControlFlow<End, Report> {
 }
 
 /// Ends a lone member that is a second cluster. The operator then chooses one of the two.
-fn stop(member: &Member, fault: Fault, source: Source) -> Fault {
+fn stop(member: &Member, fault: Fault, source: FoundVia) -> Fault {
     // A start asks only the addresses in the flags before it serves.
-    if matches!(source, Source::Join | Source::InitialCluster) {
+    if matches!(source, FoundVia::Join | FoundVia::InitialCluster) {
         return fault;
     }
     repair::of(&member.config).report_divergence(&fault, member.node.clock().wall_ms())
@@ -151,24 +151,24 @@ fn leave(member: &Member, other: &Roster, proof: Proof) -> ShutdownCause {
 }
 
 /// Returns the clusters at the addresses in this member's flags, in its member list, and of its callers.
-async fn find(member: &Member) -> Vec<(Roster, Source)> {
+async fn find(member: &Member) -> Vec<(Roster, FoundVia)> {
     let config = &member.config;
     let node = &member.node;
     let foreign = node.foreign_urls();
     let foreign = foreign.iter().flat_map(|url| Url::parse(url)).collect();
-    let mut leads = Lead::all(foreign, Source::Members);
+    let mut leads = Lead::all(foreign, FoundVia::Members);
     leads.extend(Network::new(config, &member.tls).leads(&Standing::of(node)));
     // A member that is still joining cannot tell its own cluster from another.
     if node.cluster().incarnation() != 0 {
         let callers = member.callers.within(CALLER_LIFETIME);
-        leads.extend(Lead::all(callers, Source::Caller));
+        leads.extend(Lead::all(callers, FoundVia::Caller));
     }
 
     // This member becomes a caller of the other cluster, so that both sides report. It does not call a caller back in
     // that way, because the two would never forget each other.
     let ask = async |lead: Lead| {
         let own_urls = match lead.source {
-            Source::Caller => &[][..],
+            FoundVia::Caller => &[][..],
             _ => &config.advertise_peer,
         };
         let reply = fetch_roster(&member.tls.dialer, &lead.url, own_urls).await;

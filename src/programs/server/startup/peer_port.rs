@@ -9,7 +9,9 @@ use kv_api::etcdserverpb::Member;
 use kv_interfaces::{Fault, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Bound, Url};
-use kv_raft::admission::{KnownMember, Newcomer, PeerPort, Proof, Reply, Ruling, Source, Standing};
+use kv_raft::admission::{
+    FoundVia, KnownMember, Newcomer, PeerPort, Proof, Reply, Ruling, Standing,
+};
 use kv_runtime::blocking::blocking;
 use kv_state::cluster::{Cluster, member_id};
 use kv_storage::disk::RealDisk;
@@ -118,7 +120,7 @@ impl<'a> Network<'a> {
             return Vec::new();
         }
         if !self.config.join.is_empty() {
-            return Lead::all(self.others.clone(), Source::Join);
+            return Lead::all(self.others.clone(), FoundVia::Join);
         }
         // As in etcd, other members with data ignore `--initial-cluster`.
         if !standing.is_recovered() {
@@ -129,7 +131,7 @@ impl<'a> Network<'a> {
         for (name, urls) in other_founders(self.config) {
             leads.extend(urls.into_iter().map(|url| Lead {
                 url,
-                source: Source::InitialCluster,
+                source: FoundVia::InitialCluster,
                 name: Some(name.clone()),
             }));
         }

@@ -24,18 +24,18 @@ use crate::disk::{DirLock, Disk, File, in_use};
 
 /// An injected failure other than a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Failure {
+pub enum InjectedError {
     /// The disk is full.
     NoSpace,
     /// The device reports an error. The operation may have partly taken effect.
     Io,
 }
 
-impl Failure {
+impl InjectedError {
     fn error(self) -> io::Error {
         match self {
-            Failure::NoSpace => io::Error::from(io::ErrorKind::StorageFull),
-            Failure::Io => io::Error::other("the simulated device failed"),
+            InjectedError::NoSpace => io::Error::from(io::ErrorKind::StorageFull),
+            InjectedError::Io => io::Error::other("the simulated device failed"),
         }
     }
 }
@@ -58,7 +58,7 @@ struct State {
     pending: Vec<Rename>,
     operations: u64,
     cut_at: Option<u64>,
-    failures: BTreeMap<u64, Failure>,
+    failures: BTreeMap<u64, InjectedError>,
     capacity: Option<u64>,
     /// Bytes of the capacity that files of other programs use.
     others: u64,
@@ -102,7 +102,7 @@ impl SimDisk {
     }
 
     /// Makes the `n`-th operation from now fail once; 0 is the next one.
-    pub fn fail_at(&self, n: u64, failure: Failure) {
+    pub fn fail_at(&self, n: u64, failure: InjectedError) {
         let mut state = self.state.lock();
         let at = state.operations + n;
         state.failures.insert(at, failure);
@@ -220,7 +220,7 @@ struct Operation<'a> {
     state: MutexGuard<'a, State>,
     /// True if the power is cut during this operation.
     cuts_power: bool,
-    failure: Option<Failure>,
+    failure: Option<InjectedError>,
 }
 
 impl Operation<'_> {
@@ -232,7 +232,7 @@ impl Operation<'_> {
         act: impl FnOnce(&mut State),
     ) -> Result<()> {
         self.check_power(action, path)?;
-        let partly = self.failure != Some(Failure::NoSpace);
+        let partly = self.failure != Some(InjectedError::NoSpace);
         if self.failure.is_none() || (partly && self.state.rng.bool()) {
             act(&mut self.state);
         }
@@ -316,7 +316,7 @@ impl State {
         let grows = to.saturating_sub(from) as u64;
         match self.capacity {
             Some(capacity) if grows > 0 && self.used() + grows > capacity => {
-                Err(Fault::io(action, path, Failure::NoSpace.error()))
+                Err(Fault::io(action, path, InjectedError::NoSpace.error()))
             }
             _ => Ok(()),
         }
@@ -662,11 +662,11 @@ mod tests {
     #[test]
     fn injected_failures_hit_the_chosen_operation() {
         let (disk, file) = disk_with_file();
-        disk.fail_at(0, Failure::NoSpace);
+        disk.fail_at(0, InjectedError::NoSpace);
         let full = file.write_at(&[b'b'; 512], 0).unwrap_err().to_string();
         assert_eq!(full, "cannot write /data/f: no storage space");
         file.write_at(&[b'b'; 512], 0).unwrap();
-        disk.fail_at(0, Failure::Io);
+        disk.fail_at(0, InjectedError::Io);
         assert!(file.sync().is_err());
         // The second sync succeeds, but does not write what the failed sync lost.
         file.sync().unwrap();

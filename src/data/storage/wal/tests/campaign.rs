@@ -11,7 +11,7 @@ use fastrand::Rng;
 use kv_runtime::testing::seed::seeds;
 use parking_lot::Mutex;
 
-use crate::testing::sim_disk::{Failure, SimDisk};
+use crate::testing::sim_disk::{InjectedError, SimDisk};
 use crate::wal::record::{Record, SECTOR};
 use crate::wal::writer::Writer;
 use crate::wal::*;
@@ -514,7 +514,7 @@ fn truncated_file_keeps_all_complete_groups() {
 }
 
 /// Fails the `n`-th disk operation, and checks that a power cut afterwards loses no flushed record.
-fn fail_once(seed: u64, n: u64, failure: Failure) {
+fn fail_once(seed: u64, n: u64, failure: InjectedError) {
     let mut rng = Rng::with_seed(seed);
     let mut run = Run::new(seed, &mut rng);
     run.disk.fail_at(n, failure);
@@ -534,7 +534,7 @@ fn fail_once(seed: u64, n: u64, failure: Failure) {
 #[test]
 fn disk_failure_loses_no_flushed_record() {
     for seed in seeds(0..150) {
-        for failure in [Failure::Io, Failure::NoSpace] {
+        for failure in [InjectedError::Io, InjectedError::NoSpace] {
             fail_once(seed, seed * 7 % 150, failure);
         }
     }

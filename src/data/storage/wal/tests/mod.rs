@@ -16,7 +16,7 @@ use super::record::Record;
 use super::writer::{QUEUE_BYTES, Writer};
 use super::*;
 use crate::disk::{DirLock, File, RealDisk};
-use crate::testing::sim_disk::{Failure, SimDisk};
+use crate::testing::sim_disk::{InjectedError, SimDisk};
 
 /// The names of the segments and spares.
 fn segments(dir: &TempDir) -> Vec<String> {
@@ -482,7 +482,7 @@ fn failed_sync_is_permanent_and_reported_once() {
     let (wal, _) = Wal::open(Arc::new(disk.clone()), dir, options, fatal).unwrap();
     append(&wal, vec![entry(1, 1, 10)]);
     // The zeros ahead of the log are already written, so operation 0 writes the group and operation 1 is the sync.
-    disk.fail_at(1, Failure::Io);
+    disk.fail_at(1, InjectedError::Io);
     for index in 2..=4 {
         let (done, result) = done();
         wal.append(vec![entry(index, 1, 10)], done);
@@ -516,7 +516,7 @@ fn failed_log_removes_no_segments() {
     }
     wal.purge(Position { term: 1, index: 39 });
     append(&wal, vec![entry(41, 1, 10)]);
-    disk.fail_at(0, Failure::Io);
+    disk.fail_at(0, InjectedError::Io);
     let (done, result) = done();
     wal.append(vec![entry(42, 1, 10)], done);
     assert!(result.recv().unwrap().is_err());
@@ -540,7 +540,7 @@ fn recovery_rewrites_a_group_whose_sync_failed() {
         writer.flush().unwrap();
         writer.add(&Record::Entry(entry(2, 1, 10))).unwrap();
         // The group is written, its sync fails, and the process ends.
-        disk.fail_at(1, Failure::Io);
+        disk.fail_at(1, InjectedError::Io);
         assert!(writer.flush().is_err());
         let disk = disk.after_kill();
         let (mut writer, recovered) = open(&disk);

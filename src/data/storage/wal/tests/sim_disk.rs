@@ -6,7 +6,7 @@ use std::sync::{Arc, mpsc};
 use bytes::Bytes;
 use kv_runtime::testing::transcript;
 
-use crate::testing::sim_disk::{Failure, SimDisk};
+use crate::testing::sim_disk::{InjectedError, SimDisk};
 use crate::wal::{Entry, Options, Position, Recovered, Wal};
 
 #[test]
@@ -93,7 +93,7 @@ impl Fixture {
                 Ok(String::new())
             }
             "fail" => {
-                self.disk.fail_at(words.number(1), Failure::Io);
+                self.disk.fail_at(words.number(1), InjectedError::Io);
                 Ok(String::new())
             }
             "ls" => Ok(self.list()),

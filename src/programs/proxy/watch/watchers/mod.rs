@@ -93,11 +93,11 @@ struct Watcher {
     /// The cluster's revision when it last created an unshared watch for this watcher.
     created_at: i64,
     group: Arc<Group>,
-    source: Source,
+    source: EventSource,
     _charge: Charge,
 }
 
-enum Source {
+enum EventSource {
     Dedicated(i64),
     Shared(Reader),
     /// The watcher's next revision was compacted. The watch ID stays in use until the client cancels the watcher.
@@ -292,7 +292,7 @@ impl Watchers {
             from: request.start_revision,
             created_at: now,
             group: self.hub.group(&self.caller, &request),
-            source: Source::Dedicated(number),
+            source: EventSource::Dedicated(number),
             request,
             _charge: charge,
         };
@@ -361,10 +361,10 @@ impl Watchers {
     /// Handles a watcher that the cluster has cancelled.
     fn ended(&mut self, id: i64, response: WatchResponse) {
         if let Some(watcher) = self.all.get_mut(&id) {
-            if let Source::Dedicated(number) = watcher.source {
+            if let EventSource::Dedicated(number) = watcher.source {
                 self.numbers.remove(&number);
             }
-            watcher.source = Source::Compacted;
+            watcher.source = EventSource::Compacted;
         }
         if response.compact_revision == 0 {
             self.all.remove(&id);
@@ -379,13 +379,13 @@ impl Watchers {
         let Some(watcher) = self.all.get_mut(&id) else {
             return;
         };
-        let Source::Dedicated(number) = watcher.source else {
+        let EventSource::Dedicated(number) = watcher.source else {
             return;
         };
 
         let next = watcher.request.start_revision;
         if let Some(reader) = watcher.group.join(next, is_current, &self.notifier, id) {
-            watcher.source = Source::Shared(reader);
+            watcher.source = EventSource::Shared(reader);
             // Discard the client's pending progress requests, because the cluster's responses to them would not cover
             // the watcher after its move to a shared watch.
             self.progress_requests.clear();
@@ -421,7 +421,7 @@ impl Watchers {
         let Some(watcher) = self.all.remove(&id) else {
             return;
         };
-        if let Source::Dedicated(number) = watcher.source {
+        if let EventSource::Dedicated(number) = watcher.source {
             self.cancel_dedicated(number);
         }
 
@@ -459,7 +459,7 @@ impl Watchers {
     /// stream must yield.
     fn read_for(&mut self, id: i64) -> Result<bool, Status> {
         while let Some(watcher) = self.all.get_mut(&id) {
-            let Source::Shared(reader) = &mut watcher.source else {
+            let EventSource::Shared(reader) = &mut watcher.source else {
                 break;
             };
             if !self.outbox.takes_new_events() || self.events_read >= EVENTS_PER_YIELD {
@@ -509,7 +509,7 @@ impl Watchers {
         self.numbers.insert(number, id);
         self.awaited.insert(number);
         if let Some(watcher) = self.all.get_mut(&id) {
-            watcher.source = Source::Dedicated(number);
+            watcher.source = EventSource::Dedicated(number);
         }
 
         self.progress_requests.clear();
@@ -550,13 +550,13 @@ impl Watchers {
         for watcher in self.all.values() {
             match &watcher.source {
                 // As in etcd, ignore progress requests until the client has cancelled its compacted watchers.
-                Source::Compacted => return,
-                Source::Dedicated(_) => pending.own = Some(None),
-                Source::Shared(reader) if pending.shared.is_none() => {
+                EventSource::Compacted => return,
+                EventSource::Dedicated(_) => pending.own = Some(None),
+                EventSource::Shared(reader) if pending.shared.is_none() => {
                     reader.feed().upstream().ask_progress(&self.notifier);
                     pending.shared = Some(None);
                 }
-                Source::Shared(_) => {}
+                EventSource::Shared(_) => {}
             }
         }
 
@@ -587,7 +587,7 @@ impl Watchers {
 
     /// Handles the cluster's progress response for the shared watches (feeds) that the client reads.
     fn handle_shared_progress(&mut self, header: ResponseHeader) -> Result<(), Status> {
-        let shares = |watcher: &Watcher| matches!(watcher.source, Source::Shared(_));
+        let shares = |watcher: &Watcher| matches!(watcher.source, EventSource::Shared(_));
         let all = self.all.iter();
         let ids: Vec<i64> = all
             .filter(|(_, watcher)| shares(watcher))

@@ -66,8 +66,8 @@ impl Watchers {
         for number in 0..2 {
             self.create(number, WatchCreateRequest::default());
         }
-        assert!(matches!(self.all[&0].source, Source::Dedicated(0)));
-        assert!(matches!(self.all[&1].source, Source::Shared(_)));
+        assert!(matches!(self.all[&0].source, EventSource::Dedicated(0)));
+        assert!(matches!(self.all[&1].source, EventSource::Shared(_)));
     }
 
     fn cancel_first(&mut self) {
@@ -93,7 +93,7 @@ async fn slow_client_gets_no_progress_before_its_events() {
     watchers.cancel_first();
     watchers.received();
     let last = NOW + 2 * MAX_FRAMES as i64 + 1;
-    let Source::Shared(reader) = &watchers.all[&1].source else {
+    let EventSource::Shared(reader) = &watchers.all[&1].source else {
         panic!("the watcher reads a feed");
     };
     for revision in NOW + 1..=last {
@@ -205,7 +205,7 @@ async fn a_stream_with_many_watchers_does_not_occupy_the_thread() {
         watchers.create(number, filtered.clone());
         watchers.received();
     }
-    let Source::Shared(reader) = &watchers.all[&1].source else {
+    let EventSource::Shared(reader) = &watchers.all[&1].source else {
         panic!("the watcher reads a feed");
     };
     let mut large = change(NOW + 1);
@@ -225,7 +225,7 @@ async fn a_watch_of_a_future_revision_starts_no_feed() {
         };
         watchers.create(number, request);
     }
-    assert!(matches!(watchers.all[&1].source, Source::Dedicated(1)));
+    assert!(matches!(watchers.all[&1].source, EventSource::Dedicated(1)));
 }
 
 #[tokio::test]
@@ -242,7 +242,7 @@ async fn watcher_starts_no_feed_until_it_has_caught_up() {
     for revision in 2..=NOW {
         let handled = watchers.handle_response(Ok(change(revision)));
         handled.expect("an open stream");
-        let is_shared = matches!(watchers.all[&0].source, Source::Shared(_));
+        let is_shared = matches!(watchers.all[&0].source, EventSource::Shared(_));
         assert_eq!(is_shared, revision == NOW, "at revision {revision}");
     }
 }

@@ -35,8 +35,8 @@ use crate::grpc::Grpc;
 use crate::member::Member;
 
 /// A request body, from HTTP or from a WebSocket.
-pub(crate) type Input = UnsyncBoxBody<Bytes, Failure>;
-pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type Input = UnsyncBoxBody<Bytes, BoxError>;
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Requests and v2 responses with this many bytes or more are converted on a blocking thread.
 pub(crate) const LARGE_BYTES: usize = 128 << 10;
@@ -56,7 +56,7 @@ pub(crate) async fn serve(
     if websocket::is_wanted(request.headers()) {
         return websocket::accept(gateway, path, request, remote);
     }
-    let request = request.map(|body| body.map_err(Failure::from).boxed_unsync());
+    let request = request.map(|body| body.map_err(BoxError::from).boxed_unsync());
     gateway.answer(&path, request, &remote).await
 }
 
