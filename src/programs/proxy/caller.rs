@@ -12,15 +12,15 @@ use tonic::Status;
 use tonic::metadata::{Ascii, MetadataValue};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Caller {
+pub(crate) struct Credentials {
     token: Option<HeaderValue>,
     needs_leader: bool,
 }
 
-impl Caller {
+impl Credentials {
     /// Reads the metadata of a call. As in etcd, the first value of a repeated header is used.
-    pub(crate) fn of(headers: &HeaderMap) -> Caller {
-        Caller {
+    pub(crate) fn of(headers: &HeaderMap) -> Credentials {
+        Credentials {
             token: head::token(headers).cloned(),
             needs_leader: head::needs_leader(headers),
         }
@@ -58,12 +58,12 @@ pub(crate) type Requests = Inbound<RequestBody>;
 pub(crate) fn messages(
     request: Request<RequestBody>,
     remote: &Arc<Remote>,
-) -> Result<(Caller, Requests, Charge), Status> {
+) -> Result<(Credentials, Requests, Charge), Status> {
     let (head, body) = request.into_parts();
     let encoding = Encoding::of(&head.headers)?;
     let requests = Inbound::new(body, encoding, MAX_REQUEST_BYTES, remote);
     Ok((
-        Caller::of(&head.headers),
+        Credentials::of(&head.headers),
         requests,
         remote.account().open_call(0)?,
     ))

@@ -22,7 +22,7 @@ use tonic::Status;
 use tracing::info;
 
 use super::body::Body;
-use super::caller::{Caller, MAX_REQUEST_BYTES};
+use super::caller::{Credentials, MAX_REQUEST_BYTES};
 use super::pages::Pages;
 use super::registry::Registry;
 use super::renewals::Renewals;
@@ -147,7 +147,7 @@ impl Front {
             let encoding = Encoding::of(&head.headers)?;
             let message = unpack_any(frame, encoding, MAX_REQUEST_BYTES, remote).await?;
             message::charge_lists(method, &message, usize::MAX, &mut call)?;
-            let client = Caller::of(&head.headers).client(client);
+            let client = Credentials::of(&head.headers).client(client);
             let response = namespaced::answer(&client, method, &message, &account).await?;
             return own_reply(response, encoding, remote).await;
         }

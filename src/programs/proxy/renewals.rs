@@ -29,7 +29,7 @@ use tonic::Status;
 
 use super::body;
 use super::body::Body;
-use super::caller::{Caller, Requests};
+use super::caller::{Credentials, Requests};
 use super::watch::Hub;
 
 /// Maximum number of unanswered lease renewals on one stream to the cluster. It limits memory while the cluster stalls.
@@ -68,7 +68,7 @@ pub(crate) struct Renewals {
     hub: Arc<Hub>,
     /// For each caller identity, the stream that carries its lease renewals to the cluster. All clients with the same
     /// token share it.
-    upstreams: Mutex<HashMap<Caller, mpsc::Sender<Renewal>>>,
+    upstreams: Mutex<HashMap<Credentials, mpsc::Sender<Renewal>>>,
 }
 
 impl Renewals {
@@ -82,7 +82,7 @@ impl Renewals {
     /// Answers a LeaseKeepAlive call.
     pub(crate) fn call(
         self: &Arc<Renewals>,
-        caller: Caller,
+        caller: Credentials,
         requests: Requests,
         open: Charge,
         stop: CancellationToken,
@@ -108,7 +108,7 @@ impl Renewals {
     /// Answers the requests in order, until the client closes its stream.
     async fn serve(
         &self,
-        caller: &Caller,
+        caller: &Credentials,
         mut requests: Requests,
         answers: &mpsc::Sender<Result<Data, Status>>,
     ) -> Result<(), Status> {
@@ -134,7 +134,7 @@ impl Renewals {
         Ok(())
     }
 
-    async fn renew(&self, caller: &Caller, id: i64) -> Answer {
+    async fn renew(&self, caller: &Credentials, id: i64) -> Answer {
         let (mut renewal, answer) = Renewal::new(id);
         // If the shared stream to the cluster is closing, the renewal cannot be queued on it. The next iteration then
         // opens a new stream.
@@ -144,7 +144,7 @@ impl Renewals {
         wait(answer).await
     }
 
-    fn upstream(&self, caller: &Caller) -> mpsc::Sender<Renewal> {
+    fn upstream(&self, caller: &Credentials) -> mpsc::Sender<Renewal> {
         let mut upstreams = self.upstreams.lock();
         if let Some(upstream) = upstreams
             .get(caller)
@@ -160,7 +160,7 @@ impl Renewals {
     }
 
     /// Starts a task that sends lease renewals over a new stream to the cluster. Returns the queue for these renewals.
-    fn open(&self, caller: &Caller) -> mpsc::Sender<Renewal> {
+    fn open(&self, caller: &Credentials) -> mpsc::Sender<Renewal> {
         let (sender, incoming) = mpsc::channel(renewals::MAX_RUNNING);
         let (client, ticket) = self.hub.lane();
         let upstream = Upstream {

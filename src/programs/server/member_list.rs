@@ -36,20 +36,20 @@ const NOT_LISTED: &str =
 
 pub(crate) type Members = BTreeMap<String, Vec<Url>>;
 
-/// How many addresses of callers are kept. That is enough for all members of a large cluster.
-const MAX_CALLERS: usize = 16;
+/// How many addresses of unknown peers are kept. That is enough for all members of a large cluster.
+const MAX_UNKNOWN_PEERS: usize = 16;
 
 /// The peer URLs of the unknown members that have connected last. They prove nothing: they are only addresses to ask.
 #[derive(Clone, Default)]
-pub(crate) struct Callers(Arc<Mutex<VecDeque<(Url, Instant)>>>);
+pub(crate) struct UnknownPeers(Arc<Mutex<VecDeque<(Url, Instant)>>>);
 
-impl Callers {
+impl UnknownPeers {
     pub(crate) fn note(&self, urls: Vec<Url>) {
         let mut known = self.0.lock();
         for url in urls {
             known.retain(|(old, _)| *old != url);
             known.push_front((url, Instant::now()));
-            known.truncate(MAX_CALLERS);
+            known.truncate(MAX_UNKNOWN_PEERS);
         }
     }
 
@@ -57,7 +57,7 @@ impl Callers {
         self.within(Duration::MAX)
     }
 
-    /// Returns the callers that have connected within this `time`.
+    /// Returns the unknown peers that have connected within this `time`.
     pub(crate) fn within(&self, time: Duration) -> Vec<Url> {
         let known = self.0.lock();
         let recent = known.iter().filter(|(_, at)| at.elapsed() <= time);
@@ -130,7 +130,7 @@ pub(crate) fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }
 
-/// Asks which cluster runs at `url`. The member there takes the `own_urls` for those of a caller.
+/// Asks which cluster runs at `url`. The member there takes the `own_urls` for those of an unknown peer.
 pub(crate) async fn fetch_roster(dialer: &Dialer, url: &Url, own_urls: &[Url]) -> Reply {
     let dialer = dialer
         .clone()

@@ -85,7 +85,7 @@ impl Standing {
             }
             FoundVia::Join => "--join",
             FoundVia::InitialCluster => "--initial-cluster",
-            FoundVia::Members | FoundVia::Caller => {
+            FoundVia::Members | FoundVia::UnknownPeer => {
                 return Fault::Diverged(format!(
                     "the cluster of this member runs without it ({other}): {proof}. The files of this member are kept, and \
                      may have the only copy of some writes"

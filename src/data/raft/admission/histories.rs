@@ -266,7 +266,7 @@ impl Disk {
         let machines = (self.own.machine, other.own.machine);
         for has_leader in [false, true] {
             roster.has_leader = has_leader;
-            let ruling = standing.judge(&own_urls, &roster, FoundVia::Caller);
+            let ruling = standing.judge(&own_urls, &roster, FoundVia::UnknownPeer);
             let is_own = other.data.origin == self.data.origin;
             assert!(
                 ruling == Ruling::Report || ruling == Ruling::Run && is_own,

@@ -34,7 +34,7 @@ pub enum FoundVia {
     Join,
     InitialCluster,
     /// An unknown member has connected.
-    Caller,
+    UnknownPeer,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ impl Standing {
 
         // A forced backup on a spare machine calls with the same proof as a real recovery. Only an address that this
         // member was given shows that the operator has chosen that side. So a call cannot end a member with a write.
-        let may_exit = source != FoundVia::Caller || self.is_unwritten && !self.has_others();
+        let may_exit = source != FoundVia::UnknownPeer || self.is_unwritten && !self.has_others();
         match self.find_proof(urls, other, source) {
             Some(proof) if may_exit => Ruling::Exit(proof),
             _ => Ruling::Report,

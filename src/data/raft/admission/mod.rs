@@ -279,8 +279,8 @@ impl Admission<'_> {
     async fn look_up(&self, retries: bool) -> Reply {
         // The addresses of `--join` may be stale, and a sole founder has none. The current members show theirs when they
         // connect. A member that is still joining shows none, so its call is not enough.
-        let needs_callers = self.mode == Mode::Join || retries && self.is_alone();
-        let _listener = needs_callers.then(|| self.port.listen(None));
+        let needs_unknown_peers = self.mode == Mode::Join || retries && self.is_alone();
+        let _listener = needs_unknown_peers.then(|| self.port.listen(None));
         let found = if retries {
             find_with_retries(self.port).await
         } else {

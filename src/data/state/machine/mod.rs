@@ -382,7 +382,7 @@ impl Machine {
 
         // A lease revocation has already detached its keys.
         if !matches!(command, Command::LeaseRevoke(_) | Command::LeaseExpire(_)) {
-            self.follow(&events);
+            self.update_lease_keys(&events);
         }
 
         // Report an exceeded quota only if the command succeeded. Its success shows that there is no NOSPACE alarm yet.
@@ -404,7 +404,7 @@ impl Machine {
     }
 
     /// Attaches the keys in `events` to their leases, or detaches them.
-    fn follow(&mut self, events: &[Arc<Event>]) {
+    fn update_lease_keys(&mut self, events: &[Arc<Event>]) {
         for event in events {
             match event.kind {
                 EventType::Put => self.lessor.attach(&event.kv.key, LeaseId(event.kv.lease)),

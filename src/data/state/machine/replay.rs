@@ -61,7 +61,7 @@ impl Replay {
 
         machine.follow_changes(batch, now, changes, origin)?;
         let events = machine.store.end_entry();
-        machine.follow(&events);
+        machine.update_lease_keys(&events);
         Ok(())
     }
 

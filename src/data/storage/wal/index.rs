@@ -177,7 +177,7 @@ impl Index {
         file.bytes = file.bytes.max(slot.end() as u64);
     }
 
-    pub(super) fn follow(&mut self, record: &Record) {
+    pub(super) fn apply(&mut self, record: &Record) {
         match record {
             Record::Truncate(None) => self.slots.clear(),
             Record::Truncate(Some(last)) => {

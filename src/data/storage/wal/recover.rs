@@ -309,7 +309,7 @@ impl Replay {
         }
 
         self.state.note(&record);
-        self.index.follow(&record);
+        self.index.apply(&record);
         Ok(())
     }
 

@@ -636,7 +636,7 @@ impl Writer {
             match change {
                 Change::Entry(at, slot) => index.push(at, slot),
                 Change::Other(record) => {
-                    index.follow(&record);
+                    index.apply(&record);
                     truncations += usize::from(matches!(record, Record::Truncate(_)));
                 }
             }

@@ -17,12 +17,12 @@ use tonic::Status;
 use super::feed::{Feed, Reader, Upstream};
 use super::lanes::Lanes;
 use super::notifier::Notifier;
-use crate::caller::Caller;
+use crate::caller::Credentials;
 
 /// Watchers can share a feed only if they have the same caller, range and `prev_kv` option.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct GroupKey {
-    caller: Caller,
+    caller: Credentials,
     key: Vec<u8>,
     range_end: Vec<u8>,
     prev_kv: bool,
@@ -35,7 +35,7 @@ pub(crate) struct Hub {
     groups: Mutex<HashMap<GroupKey, Weak<Group>>>,
     /// For each caller identity, the stream to the cluster that carries all its shared watches (feeds). This lock is
     /// separate from `groups`, because it is held while a stream is opened.
-    upstreams: Mutex<HashMap<Caller, Weak<Upstream>>>,
+    upstreams: Mutex<HashMap<Credentials, Weak<Upstream>>>,
 }
 
 /// The watchers with the same [`GroupKey`]. Each of them holds a reference to the group.
@@ -83,7 +83,7 @@ impl Hub {
 
     /// Opens a watch stream to the cluster for a single client. Also returns a ticket that reserves one of the
     /// connection's HTTP/2 streams until it is dropped.
-    pub(crate) fn dedicated_stream(&self, caller: &Caller) -> (kv_client::Watch, Arc<()>) {
+    pub(crate) fn dedicated_stream(&self, caller: &Credentials) -> (kv_client::Watch, Arc<()>) {
         let (client, ticket) = self.lane();
         (caller.client(&client).watch(), ticket)
     }
@@ -103,7 +103,7 @@ impl Hub {
     /// necessary.
     pub(crate) fn group(
         self: &Arc<Hub>,
-        caller: &Caller,
+        caller: &Credentials,
         request: &WatchCreateRequest,
     ) -> Arc<Group> {
         let key = GroupKey {
@@ -128,7 +128,7 @@ impl Hub {
     }
 
     /// Returns the stream to the cluster that carries a caller's shared watches, and opens it if necessary.
-    fn upstream(&self, caller: &Caller) -> Arc<Upstream> {
+    fn upstream(&self, caller: &Credentials) -> Arc<Upstream> {
         let mut upstreams = self.upstreams.lock();
         if let Some(upstream) = upstreams.get(caller).and_then(Weak::upgrade) {
             return upstream;
@@ -142,7 +142,7 @@ impl Hub {
     }
 
     /// Starts a feed for a range with this caller's credentials.
-    fn feed(&self, caller: &Caller, request: WatchCreateRequest) -> Option<Arc<Feed>> {
+    fn feed(&self, caller: &Credentials, request: WatchCreateRequest) -> Option<Arc<Feed>> {
         let started = self.upstream(caller).watch(request.clone());
         if started.is_some() {
             return started;

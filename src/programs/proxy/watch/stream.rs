@@ -19,7 +19,7 @@ use super::notifier::Notifier;
 use super::watchers::Watchers;
 use crate::body;
 use crate::body::Body;
-use crate::caller::{Caller, Requests};
+use crate::caller::{Credentials, Requests};
 
 /// The first and the longest pause between attempts to move idle watchers to a shared feed. The pause doubles each
 /// time, because a range with one watcher for a long time rarely gets a second watcher.
@@ -29,7 +29,7 @@ const MAX_SHARE_PAUSE: Duration = Duration::from_secs(64);
 /// Answers a Watch call.
 pub(crate) fn call(
     hub: Arc<Hub>,
-    caller: Caller,
+    caller: Credentials,
     requests: Requests,
     open: Charge,
     stop: CancellationToken,

@@ -77,7 +77,9 @@ async fn route(
     match path {
         "/version" => super::version(member),
         "/members" => {
-            member.callers.note(peer_urls(&request).unwrap_or_default());
+            member
+                .unknown_peers
+                .note(peer_urls(&request).unwrap_or_default());
             members(member)
         }
         "/members/hashkv" => hash(member, request, remote).await,
@@ -88,7 +90,7 @@ async fn route(
             if let Some((from, urls)) = sender(&request)
                 && !member.node.cluster().knows(from)
             {
-                member.callers.note(urls);
+                member.unknown_peers.note(urls);
             }
             accept_peer(
                 &member.data,

@@ -31,7 +31,7 @@ use self::ids::Ids;
 use super::config::Config;
 use super::hub::Hub;
 use super::logins::Logins;
-use super::member_list::Callers;
+use super::member_list::UnknownPeers;
 use super::tls::Tls;
 use super::traces::Traces;
 
@@ -62,7 +62,7 @@ pub(crate) struct Member {
     pub(crate) streams: Tracker,
     /// Tasks that serve connections from other members. They end when the Raft node stops.
     pub(crate) peer_connections: Tracker,
-    pub(crate) callers: Callers,
+    pub(crate) unknown_peers: UnknownPeers,
     /// The highest revision whose compaction `--keep-history` has postponed.
     postponed: AtomicI64,
 }
@@ -94,7 +94,7 @@ impl Member {
             stop,
             streams: Tracker::default(),
             peer_connections: Tracker::default(),
-            callers: Callers::default(),
+            unknown_peers: UnknownPeers::default(),
             postponed: AtomicI64::new(0),
         }
     }

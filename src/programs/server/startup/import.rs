@@ -25,7 +25,7 @@ use tracing::{info, warn};
 use super::listener::StartupListener;
 use super::recover;
 use crate::config::Config;
-use crate::member_list::{self, Callers};
+use crate::member_list::{self, UnknownPeers};
 use crate::peer_dialer;
 use crate::tls::Tls;
 
@@ -60,11 +60,12 @@ pub(super) async fn run(config: &Config, tls: &Tls, sockets: &[Bound]) -> Result
             let urls = Vec::from_iter(urls.flat_map(|url| Url::parse(url)));
             recover::check_others(config, tls, &urls).await?;
         } else if !config.force_new_cluster {
-            let callers = Callers::default();
+            let unknown_peers = UnknownPeers::default();
             let settings = tls.peer_listener(config);
-            let listener = StartupListener::for_peers(config, None, &callers, sockets, &settings);
+            let listener =
+                StartupListener::for_peers(config, None, &unknown_peers, sockets, &settings);
             let _listener = listener.map_err(Fault::no_resource)?;
-            wait_for_majority(config, tls, &peers, &callers).await;
+            wait_for_majority(config, tls, &peers, &unknown_peers).await;
         }
     }
 
@@ -95,8 +96,13 @@ async fn convert(config: &Config) -> Result<Peers, Fault> {
 }
 
 /// Returns once this member and the other voters that run kv are a majority. One running member is enough, also if it
-/// is only a caller: it has seen such a majority, and may know of later changes of members.
-async fn wait_for_majority(config: &Config, tls: &Tls, peers: &Peers, callers: &Callers) {
+/// is only an unknown peer: it has seen such a majority, and may know of later changes of members.
+async fn wait_for_majority(
+    config: &Config,
+    tls: &Tls,
+    peers: &Peers,
+    unknown_peers: &UnknownPeers,
+) {
     let voters = peers.others.iter().filter(|peer| !peer.is_learner);
     let mut missing = voters.clone().count().div_ceil(2);
     let mut answers = FuturesUnordered::from_iter(voters.map(|voter| {
@@ -105,7 +111,7 @@ async fn wait_for_majority(config: &Config, tls: &Tls, peers: &Peers, callers: &
         let urls = urls.filter(|url| !config.advertise_peer.contains(url));
         until_kv_answers(tls, urls.collect(), peers.own_id)
     }));
-    let mut called = pin!(until_own_cluster_calls(tls, callers, peers.own_id));
+    let mut called = pin!(until_own_cluster_calls(tls, unknown_peers, peers.own_id));
     let mut log_at = Instant::now();
 
     while missing > 0 {
@@ -136,12 +142,12 @@ async fn wait_for_majority(config: &Config, tls: &Tls, peers: &Peers, callers: &
     }
 }
 
-/// Returns once one of the `callers` lists this member. An unrelated cluster can also have a member at this address.
-async fn until_own_cluster_calls(tls: &Tls, callers: &Callers, own_id: u64) {
+/// Returns once one of the `unknown_peers` lists this member. An unrelated cluster can also have a member at this address.
+async fn until_own_cluster_calls(tls: &Tls, unknown_peers: &UnknownPeers, own_id: u64) {
     let dialer = tls.dialer.clone().connecting_within(Timing::TCP_CONNECT);
     let mut has_warned = false;
     loop {
-        let targets = Vec::from_iter(callers.urls().iter().map(Url::target));
+        let targets = Vec::from_iter(unknown_peers.urls().iter().map(Url::target));
         let asks = targets
             .iter()
             .map(|target| dialer.get(target, "/members", REQUEST_TIMEOUT));

@@ -15,7 +15,7 @@ use super::running::listener_task;
 use crate::body::Body;
 use crate::config::Config;
 use crate::http::{error, pages, peer};
-use crate::member_list::Callers;
+use crate::member_list::UnknownPeers;
 use crate::peer_dialer;
 
 /// A temporary listener. Its sockets stay bound after it is closed.
@@ -25,18 +25,18 @@ pub(crate) struct StartupListener {
 
 impl StartupListener {
     /// Serves connections from other members while this member, the `newcomer`, has no data and no Raft node yet.
-    /// Adds the peer URLs of these members to `callers`.
+    /// Adds the peer URLs of these members to `unknown_peers`.
     pub(crate) fn for_peers(
         config: &Config,
         newcomer: Option<Arc<Newcomer>>,
-        callers: &Callers,
+        unknown_peers: &UnknownPeers,
         sockets: &[Bound],
         settings: &Settings,
     ) -> io::Result<StartupListener> {
         let service = Peers {
             config: config.clone(),
             newcomer,
-            callers: callers.clone(),
+            unknown_peers: unknown_peers.clone(),
             peer_connections: Tracker::default(),
         };
         StartupListener::open(service, sockets, settings)
@@ -80,7 +80,7 @@ impl Drop for StartupListener {
 struct Peers {
     config: Config,
     newcomer: Option<Arc<Newcomer>>,
-    callers: Callers,
+    unknown_peers: UnknownPeers,
     peer_connections: Tracker,
 }
 
@@ -92,9 +92,9 @@ impl kv_net::Service for Peers {
 
         let urls = peer::sender(&request).map(|(_, urls)| urls);
         let is_running = urls.is_some();
-        // A member that waits for other members of kv must not count a caller that runs etcd.
+        // A member that waits for other members of kv must not count an unknown peer that runs etcd.
         if self.newcomer.is_some() || request.uri().path() == peer_dialer::PATH {
-            self.callers.note(urls.unwrap_or_default());
+            self.unknown_peers.note(urls.unwrap_or_default());
         }
 
         let (Some(newcomer), peer_dialer::PATH) = (&self.newcomer, request.uri().path()) else {

@@ -21,8 +21,8 @@ use crate::member_list::{fetch_roster, texts};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How often an unchanged report is logged again.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a caller is asked after its last call. While a cluster has this member's address, it calls in each round.
-const CALLER_LIFETIME: Duration = Duration::from_secs(30);
+/// How long an unknown peer is asked after its last call. While a cluster has this member's address, it calls in each round.
+const UNKNOWN_PEER_LIFETIME: Duration = Duration::from_secs(30);
 
 /// How a member ends.
 type End = Result<ShutdownCause, Fault>;
@@ -150,7 +150,7 @@ fn leave(member: &Member, other: &Roster, proof: Proof) -> ShutdownCause {
     log_removal(member)
 }
 
-/// Returns the clusters at the addresses in this member's flags, in its member list, and of its callers.
+/// Returns the clusters at the addresses in this member's flags, in its member list, and of its unknown peers.
 async fn find(member: &Member) -> Vec<(Roster, FoundVia)> {
     let config = &member.config;
     let node = &member.node;
@@ -160,15 +160,15 @@ async fn find(member: &Member) -> Vec<(Roster, FoundVia)> {
     leads.extend(Network::new(config, &member.tls).leads(&Standing::of(node)));
     // A member that is still joining cannot tell its own cluster from another.
     if node.cluster().incarnation() != 0 {
-        let callers = member.callers.within(CALLER_LIFETIME);
-        leads.extend(Lead::all(callers, FoundVia::Caller));
+        let unknown_peers = member.unknown_peers.within(UNKNOWN_PEER_LIFETIME);
+        leads.extend(Lead::all(unknown_peers, FoundVia::UnknownPeer));
     }
 
-    // This member becomes a caller of the other cluster, so that both sides report. It does not call a caller back in
-    // that way, because the two would never forget each other.
+    // This member becomes an unknown peer of the other cluster, so that both sides report. It does not call one back
+    // in that way, because the two would never forget each other.
     let ask = async |lead: Lead| {
         let own_urls = match lead.source {
-            FoundVia::Caller => &[][..],
+            FoundVia::UnknownPeer => &[][..],
             _ => &config.advertise_peer,
         };
         let reply = fetch_roster(&member.tls.dialer, &lead.url, own_urls).await;

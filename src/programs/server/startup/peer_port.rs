@@ -21,16 +21,16 @@ use tracing::warn;
 
 use crate::config::Config;
 use crate::member_list::{
-    Callers, LOCATE_TIMEOUT, Members, fetch_roster, find_at, find_by_name, other_founders, others,
-    resolve_all, texts,
+    LOCATE_TIMEOUT, Members, UnknownPeers, fetch_roster, find_at, find_by_name, other_founders,
+    others, resolve_all, texts,
 };
 use crate::startup::listener::StartupListener;
 use crate::startup::other_clusters::Lead;
 use crate::startup::tls_move::{self, Step};
 use crate::tls::Tls;
 
-/// How long a member listens for callers before it gives up. A running member dials ten times a second.
-const CALLERS_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a member listens for unknown peers before it gives up. A running member dials ten times a second.
+const UNKNOWN_PEERS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause between two requests to a member that is still starting.
 const START_POLL: Duration = Duration::from_millis(200);
 
@@ -39,7 +39,7 @@ pub(super) struct Network<'a> {
     tls: &'a Tls,
     /// The addresses to ask.
     others: Vec<Url>,
-    callers: Callers,
+    unknown_peers: UnknownPeers,
     /// The bound peer addresses of this member.
     pub(super) sockets: &'a [Bound],
     /// The members of `--initial-cluster`, if this member has neither data nor `--join`.
@@ -52,7 +52,7 @@ impl<'a> Network<'a> {
             config,
             tls,
             others: others(config),
-            callers: Callers::default(),
+            unknown_peers: UnknownPeers::default(),
             sockets: &[],
             listed: None,
         }
@@ -67,14 +67,14 @@ impl<'a> Network<'a> {
     }
 
     /// The running members that have connected, if the flags may lack them: those of a first member list no others, and
-    /// `--join` may be stale. With a shared CA, a caller could be a client that runs a cluster of its own.
-    fn callers(&self) -> Vec<Url> {
+    /// `--join` may be stale. With a shared CA, an unknown peer could be a client that runs a cluster of its own.
+    fn unknown_peers(&self) -> Vec<Url> {
         let may_ask = match self.config.join[..] {
             [] => self.others.is_empty(),
             _ => !self.tls.shares_a_ca,
         };
         if may_ask {
-            self.callers.urls()
+            self.unknown_peers.urls()
         } else {
             Vec::new()
         }
@@ -93,13 +93,13 @@ impl<'a> Network<'a> {
             let mut ids = known.members.iter().map(|(id, _)| id).chain(&known.removed);
             known.is_awaited && ids.any(|id| founders.contains(id))
         };
-        let ask_callers = async || {
-            let mut callers = self.callers.urls();
-            callers.retain(|url| !self.tls.shares_a_ca && !self.others.contains(url));
-            let known = find_at(self.config, dialer, &callers).await;
+        let ask_unknown_peers = async || {
+            let mut unknown_peers = self.unknown_peers.urls();
+            unknown_peers.retain(|url| !self.tls.shares_a_ca && !self.others.contains(url));
+            let known = find_at(self.config, dialer, &unknown_peers).await;
             known.ok().filter(is_own)
         };
-        if let Some(known) = ask_callers().await {
+        if let Some(known) = ask_unknown_peers().await {
             return Ok(known);
         }
 
@@ -110,8 +110,8 @@ impl<'a> Network<'a> {
 
         // Unlike a founder, this member has not listened yet.
         let _listener = self.listen(None);
-        tokio::time::sleep(CALLERS_TIMEOUT).await;
-        ask_callers().await.map_or(found, Ok)
+        tokio::time::sleep(UNKNOWN_PEERS_TIMEOUT).await;
+        ask_unknown_peers().await.map_or(found, Ok)
     }
 
     /// Returns the addresses in the flags at which a lone member looks for another cluster.
@@ -297,11 +297,11 @@ impl PeerPort for Network<'_> {
             let ask = |url| fetch_roster(&self.tls.dialer, url, &[]);
             let mut replies = join_all(self.others.iter().map(ask)).await;
 
-            // A caller may belong to a cluster that had this address before. So it only appears in the log.
-            let mut callers = self.callers.urls();
-            callers.retain(|url| !self.others.contains(url));
+            // An unknown peer may belong to a cluster that had this address before. So it only appears in the log.
+            let mut unknown_peers = self.unknown_peers.urls();
+            unknown_peers.retain(|url| !self.others.contains(url));
             let hint = |url| format!("a member at {url} calls this address, but is not in --join");
-            replies.extend(callers.iter().map(hint).map(Reply::NoCluster));
+            replies.extend(unknown_peers.iter().map(hint).map(Reply::NoCluster));
             replies
         })
     }
@@ -309,18 +309,18 @@ impl PeerPort for Network<'_> {
     fn find(&self) -> BoxFuture<'_, Result<KnownMember, Reason>> {
         let config = self.config;
         let dialer = &self.tls.dialer;
-        let callers = self.callers();
+        let unknown_peers = self.unknown_peers();
         Box::pin(async move {
             let found = match &self.listed {
                 Some(members) => self.find_without_data(members).await,
                 None => find_at(config, dialer, &self.others).await,
             };
-            if found.is_ok() || callers.is_empty() {
+            if found.is_ok() || unknown_peers.is_empty() {
                 return found;
             }
 
-            let known = find_at(config, dialer, &callers).await?;
-            // A member with files may have the only copy. It is not enough that a caller's cluster lists its address.
+            let known = find_at(config, dialer, &unknown_peers).await?;
+            // A member with files may have the only copy. It is not enough that an unknown peer's cluster lists its address.
             let is_blank = self.listed.is_some();
             let is_own = match self.logged_cluster_id().await {
                 Some(id) => id == known.own.cluster_id || known.is_awaited,
@@ -335,7 +335,7 @@ impl PeerPort for Network<'_> {
         let listener = StartupListener::for_peers(
             self.config,
             newcomer,
-            &self.callers,
+            &self.unknown_peers,
             self.sockets,
             &settings,
         );

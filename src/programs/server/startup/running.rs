@@ -109,7 +109,7 @@ impl Running {
         let quorum = quorum::watch(member.clone(), stop.clone());
         let quota = quota::run(member.clone(), stop.clone());
         let versions = version::run(member.clone(), stop.clone());
-        let version = version::follow(member.clone(), stop.clone());
+        let version = version::log_changes(member.clone(), stop.clone());
 
         self.background.spawn_graceful("certificates", certificates);
         self.background.spawn_graceful("versions", versions);

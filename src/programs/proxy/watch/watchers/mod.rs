@@ -21,7 +21,7 @@ use super::batch::{Batch, revision};
 use super::feed::{ReadResult, Reader};
 use super::hub::{Group, Hub};
 use super::notifier::{Notifier, Reason};
-use crate::caller::Caller;
+use crate::caller::Credentials;
 
 /// Maximum number of pending create requests per client stream. Further requests are not read, which bounds memory.
 const MAX_CREATING: usize = 1024;
@@ -45,7 +45,7 @@ const MAX_UNREAD_BYTES: u32 = 1 << 20;
 
 pub(crate) struct Watchers {
     hub: Arc<Hub>,
-    caller: Caller,
+    caller: Credentials,
     outbox: Arc<Outbox>,
     notifier: Arc<Notifier>,
     own: Option<Dedicated>,
@@ -118,7 +118,7 @@ struct PendingProgress {
 impl Watchers {
     pub(crate) fn new(
         hub: Arc<Hub>,
-        caller: Caller,
+        caller: Credentials,
         outbox: Arc<Outbox>,
         notifier: Arc<Notifier>,
     ) -> Watchers {

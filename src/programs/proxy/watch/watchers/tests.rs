@@ -15,7 +15,12 @@ async fn empty_watchers() -> Watchers {
     let client = Client::connect(Config::new(["127.0.0.1:1"])).await;
     let hub = Hub::new(client.expect("connecting without a login cannot fail"));
     let [account] = kv_overload::testing::accounts(100 << 20);
-    Watchers::new(hub, Caller::default(), Outbox::new(account), Arc::default())
+    Watchers::new(
+        hub,
+        Credentials::default(),
+        Outbox::new(account),
+        Arc::default(),
+    )
 }
 
 fn header(revision: i64) -> ResponseHeader {

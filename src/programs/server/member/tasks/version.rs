@@ -152,7 +152,7 @@ async fn update_version(member: &Member, may_wait: bool) -> Result<(), Error> {
 }
 
 /// On every member, logs changes of the cluster version and updates its gauge.
-pub(crate) async fn follow(member: Arc<Member>, stop: CancellationToken) {
+pub(crate) async fn log_changes(member: Arc<Member>, stop: CancellationToken) {
     let mut applied = member.node.applied();
     let mut last = String::new();
     loop {
