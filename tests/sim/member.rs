@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kv_api::etcdserverpb;
 use kv_interfaces::{Fault, Reason};
-use kv_raft::admission::{self, Admission, KnownMember, Mode, Newcomer, PeerPort, Reply};
+use kv_raft::admission::{self, Admission, KnownMember, Mode, Newcomer, PeerPort, PeerReply};
 use kv_raft::repair::Repair;
 use kv_raft::testing::cluster::TestMember;
 use kv_raft::{
@@ -532,13 +532,13 @@ impl Server {
 }
 
 impl PeerPort for Server {
-    fn clusters(&self) -> BoxFuture<'_, Vec<Reply>> {
-        let reply = match self.other().map(|node| node.roster()) {
-            Ok(roster) if roster.incarnation == 0 => {
-                Reply::Later("the member has applied no entry".into())
+    fn clusters(&self) -> BoxFuture<'_, Vec<PeerReply>> {
+        let reply = match self.other().map(|node| node.cluster_info()) {
+            Ok(cluster_info) if cluster_info.incarnation == 0 => {
+                PeerReply::Later("the member has applied no entry".into())
             }
-            Ok(roster) => Reply::Clusters(vec![roster]),
-            Err(reason) => Reply::NoCluster(reason),
+            Ok(cluster_info) => PeerReply::Clusters(vec![cluster_info]),
+            Err(reason) => PeerReply::NoCluster(reason),
         };
         std::future::ready(vec![reply]).boxed()
     }

@@ -14,7 +14,7 @@ use kv_interfaces::{LocalCause, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Dialer, Page, Url, tls};
 use kv_raft::Identity;
-use kv_raft::admission::{KnownMember, Reply, Roster};
+use kv_raft::admission::{ClusterInfo, KnownMember, PeerReply};
 use kv_runtime::blocking::blocking;
 use kv_text::go;
 use parking_lot::Mutex;
@@ -95,7 +95,7 @@ struct MemberList {
 }
 
 impl MemberList {
-    /// See [`Roster::awaits`].
+    /// See [`ClusterInfo::awaits`].
     fn awaits(&self, id: u64) -> bool {
         self.is_forced && self.has_leader && !has_run(id, &self.rows)
     }
@@ -131,7 +131,7 @@ pub(crate) fn texts(urls: &[Url]) -> Vec<String> {
 }
 
 /// Asks which cluster runs at `url`. The member there takes the `own_urls` for those of an unknown peer.
-pub(crate) async fn fetch_roster(dialer: &Dialer, url: &Url, own_urls: &[Url]) -> Reply {
+pub(crate) async fn fetch_cluster_info(dialer: &Dialer, url: &Url, own_urls: &[Url]) -> PeerReply {
     let dialer = dialer
         .clone()
         .connecting_within(kv_raft::Timing::TCP_CONNECT);
@@ -152,11 +152,11 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: &Url, own_urls: &[Url]) -
     let incarnation = peer_dialer::read_id(&page.headers, peer_dialer::INCARNATION);
     let (Some(list), Some(incarnation @ 1..)) = (read_members(&page), incarnation) else {
         return match page.status {
-            StatusCode::SERVICE_UNAVAILABLE => Reply::NoCluster(format!("{url} has no data")),
-            StatusCode::BAD_REQUEST if !url.is_secure() => Reply::Refused(reason!(
+            StatusCode::SERVICE_UNAVAILABLE => PeerReply::NoCluster(format!("{url} has no data")),
+            StatusCode::BAD_REQUEST if !url.is_secure() => PeerReply::Refused(reason!(
                 "{url} requires TLS; give this member the --cluster-key-file of the others, or peer certificates"
             )),
-            status => Reply::Later(reason!(
+            status => PeerReply::Later(reason!(
                 "{url} sent no member list ({status}): the member is still starting, or this is not the peer port of kv"
             )),
         };
@@ -169,7 +169,7 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: &Url, own_urls: &[Url]) -
         client_urls: row.client_urls,
         ..Member::default()
     });
-    Reply::Clusters(vec![Roster {
+    PeerReply::Clusters(vec![ClusterInfo {
         cluster_id: list.cluster_id,
         incarnation,
         ancestors: list.ancestors,
@@ -181,18 +181,18 @@ pub(crate) async fn fetch_roster(dialer: &Dialer, url: &Url, own_urls: &[Url]) -
 }
 
 /// Describes a failed request. Waiting does not help if either side has rejected a certificate.
-pub(crate) fn failure(url: &Url, error: &io::Error) -> Reply {
+pub(crate) fn failure(url: &Url, error: &io::Error) -> PeerReply {
     match (
         tls::refusal(error),
         url.target().address.dial_failure(error),
     ) {
-        (Some(reason), _) => Reply::Refused(reason!("{url}: {reason}")),
-        (None, Some(reason)) => Reply::NoCluster(reason),
+        (Some(reason), _) => PeerReply::Refused(reason!("{url}: {reason}")),
+        (None, Some(reason)) => PeerReply::NoCluster(reason),
         _ if error.kind() == io::ErrorKind::HostUnreachable => {
-            Reply::NoCluster(format!("{url}: {error}"))
+            PeerReply::NoCluster(format!("{url}: {error}"))
         }
         // A process has accepted the connection.
-        _ => Reply::Later(reason!("{url}: {error}")),
+        _ => PeerReply::Later(reason!("{url}: {error}")),
     }
 }
 

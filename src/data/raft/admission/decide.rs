@@ -8,7 +8,7 @@
 
 use kv_interfaces::{LocalCause, RECOVER_LOSS, Reason, reason};
 
-use super::{KnownMember, REMOVED, Roster};
+use super::{ClusterInfo, KnownMember, REMOVED};
 use crate::identity::Identity;
 
 /// The message of a founder that meets a running cluster with another token.
@@ -75,12 +75,12 @@ pub(super) struct Flags {
 
 /// The peers' answer to the last [`Question`]. A text is the reason, for the operator.
 #[derive(Clone, Debug)]
-pub enum Reply {
+pub enum PeerReply {
     NotAsked,
     /// No address of `--join` has a member with data.
     NoCluster(String),
     /// The addresses of `--join` have these different clusters. Never empty.
-    Clusters(Vec<Roster>),
+    Clusters(Vec<ClusterInfo>),
     /// The founders agree that their cluster does not exist yet.
     NotFounded,
     /// The founders' cluster exists, and this member needs a new identity in it.
@@ -111,7 +111,7 @@ pub(super) enum Question {
     /// Has the cluster removed the member of the empty log?
     Removal(Identity),
     /// Does the leader add this member, in place of a dead one with its name if there is one?
-    Join(Roster),
+    Join(ClusterInfo),
     /// Does the leader admit this member as the one at its address, or as its replacement?
     Replace(KnownMember),
 }
@@ -130,11 +130,11 @@ pub(super) enum Action {
 }
 
 /// Returns the next step of a starting member. The first row that matches applies.
-pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
+pub(super) fn decide(files: Files, flags: Flags, reply: PeerReply) -> Action {
     use Action::*;
     use Files::*;
     use Mode::*;
-    use Reply::*;
+    use PeerReply::*;
     match (files, flags.mode, reply) {
         // An earlier `--init` was interrupted.
         (EmptyLog(own), Init, reply) if own.is_sole_founder() => decide(Empty, flags, reply),
@@ -207,20 +207,20 @@ pub(super) fn decide(files: Files, flags: Flags, reply: Reply) -> Action {
 }
 
 /// Combines the replies of the addresses of `--join`. A cluster outweighs a refusal, and that outweighs a missing answer.
-pub(super) fn combine(replies: Vec<Reply>) -> Reply {
+pub(super) fn combine(replies: Vec<PeerReply>) -> PeerReply {
     let mut clusters = Vec::new();
     let mut doubt = None;
     let mut reasons = Vec::new();
     for reply in replies {
         match reply {
-            Reply::Clusters(found) => clusters.extend(found),
-            Reply::NoCluster(why) => reasons.push(why),
-            Reply::Refused(_) => doubt = Some(reply),
+            PeerReply::Clusters(found) => clusters.extend(found),
+            PeerReply::NoCluster(why) => reasons.push(why),
+            PeerReply::Refused(_) => doubt = Some(reply),
             _ => doubt = doubt.or(Some(reply)),
         }
     }
 
-    clusters.sort_by_key(|roster| (roster.cluster_id, roster.incarnation));
+    clusters.sort_by_key(|cluster_info| (cluster_info.cluster_id, cluster_info.incarnation));
     // A member that lags may not know the leader, so keep the members of all lists.
     clusters.dedup_by(|next, kept| {
         let is_same = (next.cluster_id, next.incarnation) == (kept.cluster_id, kept.incarnation);
@@ -233,17 +233,17 @@ pub(super) fn combine(replies: Vec<Reply>) -> Reply {
     });
 
     if clusters.is_empty() {
-        return doubt.unwrap_or(Reply::NoCluster(reasons.join("; ")));
+        return doubt.unwrap_or(PeerReply::NoCluster(reasons.join("; ")));
     }
-    Reply::Clusters(clusters)
+    PeerReply::Clusters(clusters)
 }
 
-pub(super) fn describe(clusters: &[Roster]) -> String {
-    let describe = |roster: &Roster| {
+pub(super) fn describe(clusters: &[ClusterInfo]) -> String {
+    let describe = |cluster_info: &ClusterInfo| {
         format!(
             "cluster {:x} with {}",
-            roster.cluster_id,
-            roster.peer_urls()
+            cluster_info.cluster_id,
+            cluster_info.peer_urls()
         )
     };
     let texts = clusters.iter().map(describe);

@@ -11,9 +11,9 @@ use futures_util::stream::FuturesUnordered;
 use kv_api::kvpb::{Introduction, PeerRequest, Ping, ReadIndex};
 use kv_interfaces::{Fault, RECOVER_LOSS, reason};
 
-use super::Roster;
+use super::ClusterInfo;
 use super::decide::describe;
-use super::judge::{FoundVia, Proof, Standing};
+use super::judge::{FoundVia, LocalMember, Proof};
 use super::newcomer::MIN_PAUSE;
 use crate::log::entry::Peer;
 use crate::node::Node;
@@ -47,12 +47,12 @@ impl Proof {
     }
 }
 
-impl Standing {
-    /// Returns the standing of a running member. It counts as the only voter once it leads.
-    pub fn of(node: &Node) -> Standing {
+impl LocalMember {
+    /// Describes a running member. It counts as the only voter once it leads.
+    pub fn of(node: &Node) -> LocalMember {
         let is_sole_voter = node.is_settled_sole_voter();
         let machine = node.machine();
-        Standing {
+        LocalMember {
             own: node.identity(),
             cluster: machine.cluster.clone(),
             is_starting: false,
@@ -74,7 +74,7 @@ impl Standing {
     }
 
     /// Returns the error of a member that must not run beside `other`.
-    pub fn second_cluster(&self, other: &Roster, source: FoundVia, proof: Proof) -> Fault {
+    pub fn second_cluster(&self, other: &ClusterInfo, source: FoundVia, proof: Proof) -> Fault {
         let other = describe(std::slice::from_ref(other));
         let proof = proof.text();
         let flag = match source {

@@ -11,7 +11,7 @@ use kv_api::kvpb::{Membership, membership};
 use kv_interfaces::tables::Batch;
 use kv_state::cluster::{Cluster, cluster_id, member_id, restored_cluster_id};
 
-use super::{FoundVia, Roster, Ruling, Standing};
+use super::{ClusterInfo, FoundVia, LocalMember, Verdict};
 use crate::identity::Identity;
 
 /// Each further step takes about 30 times as long.
@@ -242,8 +242,8 @@ impl Disk {
 }
 
 impl Disk {
-    fn standing(&self) -> Standing {
-        Standing {
+    fn local_member(&self) -> LocalMember {
+        LocalMember {
             own: Identity {
                 cluster_id: self.data.cluster_id,
                 member_id: self.own.id,
@@ -259,18 +259,18 @@ impl Disk {
     /// Checks each way in which this member can meet `other`. Returns true if it can stop while it runs.
     fn meet(&self, other: &Disk, steps: &[Step], seen: &mut [usize; 3]) -> bool {
         let own_urls = urls(self.own.machine);
-        let mut standing = self.standing();
-        let mut roster = Roster::of(other.data.cluster_id, &other.data.stored);
+        let mut local = self.local_member();
+        let mut cluster_info = ClusterInfo::of(other.data.cluster_id, &other.data.stored);
 
         // Whatever was done to a copy of its data, a member keeps serving if it was not given the address of that copy.
         let machines = (self.own.machine, other.own.machine);
         for has_leader in [false, true] {
-            roster.has_leader = has_leader;
-            let ruling = standing.judge(&own_urls, &roster, FoundVia::UnknownPeer);
+            cluster_info.has_leader = has_leader;
+            let verdict = local.judge(&own_urls, &cluster_info, FoundVia::UnknownPeer);
             let is_own = other.data.origin == self.data.origin;
             assert!(
-                ruling == Ruling::Report || ruling == Ruling::Run && is_own,
-                "after {steps:?}, a call between the machines {machines:?}: {ruling:?}"
+                verdict == Verdict::Report || verdict == Verdict::Run && is_own,
+                "after {steps:?}, a call between the machines {machines:?}: {verdict:?}"
             );
         }
 
@@ -282,24 +282,24 @@ impl Disk {
             (true, FoundVia::Join, true),
         ];
         for meeting @ (is_starting, source, has_leader) in meetings {
-            standing.is_starting = is_starting;
-            roster.has_leader = has_leader;
-            let ruling = standing.judge(&own_urls, &roster, source);
+            local.is_starting = is_starting;
+            cluster_info.has_leader = has_leader;
+            let verdict = local.judge(&own_urls, &cluster_info, source);
 
             let cases = [
                 self.is_replaced_by(&other.data, has_leader),
                 self.is_old_copy_of(&other.data),
                 is_starting && source == FoundVia::Join && has_leader && self.should_join(other),
             ];
-            let is_right = match ruling {
-                Ruling::Exit(_) => cases.contains(&true),
-                Ruling::Report => !cases.contains(&true),
-                Ruling::Run => !cases.contains(&true) && other.data.origin == self.data.origin,
+            let is_right = match verdict {
+                Verdict::Exit(_) => cases.contains(&true),
+                Verdict::Report => !cases.contains(&true),
+                Verdict::Run => !cases.contains(&true) && other.data.origin == self.data.origin,
             };
             let (own, other) = machines;
             assert!(
                 is_right,
-                "after {steps:?}, machine {own} meets {other} with {meeting:?}: {ruling:?}, but {cases:?}"
+                "after {steps:?}, machine {own} meets {other} with {meeting:?}: {verdict:?}, but {cases:?}"
             );
 
             for (count, applies) in seen.iter_mut().zip(cases) {
@@ -308,11 +308,11 @@ impl Disk {
         }
 
         // A member without writes stops in the most cases.
-        standing.is_starting = false;
-        standing.is_unwritten = true;
+        local.is_starting = false;
+        local.is_unwritten = true;
         !matches!(
-            standing.judge(&own_urls, &roster, FoundVia::Join),
-            Ruling::Run | Ruling::Report
+            local.judge(&own_urls, &cluster_info, FoundVia::Join),
+            Verdict::Run | Verdict::Report
         )
     }
 }

@@ -1,4 +1,4 @@
-//! May a member with data run beside the cluster that it has found? [`Standing::judge`] answers.
+//! May a member with data run beside the cluster that it has found? [`LocalMember::judge`] answers.
 //!
 //! A guess can stop the side that has the right data. So a member ends only with a [`Proof`], and reports any other
 //! cluster. Nothing here reads a file, a socket or a clock. docs/internals/start.md explains the rules.
@@ -8,12 +8,12 @@ use std::sync::Arc;
 use kv_api::etcdserverpb::Member;
 use kv_state::cluster::{Cluster, cluster_id};
 
-use super::Roster;
+use super::ClusterInfo;
 use crate::identity::Identity;
 
 /// What a member's own files say about it.
 #[derive(Clone)]
-pub struct Standing {
+pub struct LocalMember {
     pub own: Identity,
     pub cluster: Arc<Cluster>,
     /// True until this process answers other members. So of two members, at most one can refuse to start for the other.
@@ -38,7 +38,7 @@ pub enum FoundVia {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ruling {
+pub enum Verdict {
     Run,
     /// This member keeps running, as etcd would, and reports the other cluster.
     Report,
@@ -56,24 +56,24 @@ pub enum Proof {
     NoNewWrite,
 }
 
-impl Standing {
+impl LocalMember {
     /// `urls` are the peer URLs in this member's flags.
-    pub fn judge(&self, urls: &[String], other: &Roster, source: FoundVia) -> Ruling {
+    pub fn judge(&self, urls: &[String], other: &ClusterInfo, source: FoundVia) -> Verdict {
         if self.belongs_to(other) && !self.is_split_from(other, source) {
-            return Ruling::Run;
+            return Verdict::Run;
         }
 
         // A forced backup on a spare machine calls with the same proof as a real recovery. Only an address that this
         // member was given shows that the operator has chosen that side. So a call cannot end a member with a write.
         let may_exit = source != FoundVia::UnknownPeer || self.is_unwritten && !self.has_others();
         match self.find_proof(urls, other, source) {
-            Some(proof) if may_exit => Ruling::Exit(proof),
-            _ => Ruling::Report,
+            Some(proof) if may_exit => Verdict::Exit(proof),
+            _ => Verdict::Report,
         }
     }
 
     /// A removal by the member's own cluster needs no proof here: it arrives through the peer protocol.
-    fn find_proof(&self, urls: &[String], other: &Roster, source: FoundVia) -> Option<Proof> {
+    fn find_proof(&self, urls: &[String], other: &ClusterInfo, source: FoundVia) -> Option<Proof> {
         let is_alone = !self.has_others();
         let starts_alone = is_alone && self.is_starting && self.sees_working(other);
 
@@ -88,11 +88,11 @@ impl Standing {
         } else if starts_alone && source == FoundVia::Join && other.started().count() > 1 {
             Some(Proof::ShouldJoin)
         } else {
-            (starts_alone && self.yields(urls, other)).then_some(Proof::NoNewWrite)
+            (starts_alone && self.loses_nothing_for(urls, other)).then_some(Proof::NoNewWrite)
         }
     }
 
-    fn belongs_to(&self, other: &Roster) -> bool {
+    fn belongs_to(&self, other: &ClusterInfo) -> bool {
         (other.cluster_id, other.incarnation) == (self.own.cluster_id, self.cluster.incarnation())
     }
 
@@ -109,22 +109,22 @@ impl Standing {
     }
 
     /// Returns true if `other` has a leader, and none of its members is about to exit for this member's recovery.
-    fn sees_working(&self, other: &Roster) -> bool {
-        let mut own = Roster::of(self.own.cluster_id, &self.cluster);
+    fn sees_working(&self, other: &ClusterInfo) -> bool {
+        let mut own = ClusterInfo::of(self.own.cluster_id, &self.cluster);
         own.has_leader = true;
         let exits = |peer: &Member| own.has_replaced(other.incarnation, peer.id, &peer.peer_urls);
         other.has_leader && !other.started().any(exits)
     }
 
     /// Returns true if one side is a lone member that lacks members of the other, although both have one incarnation.
-    fn is_split_from(&self, other: &Roster, source: FoundVia) -> bool {
+    fn is_split_from(&self, other: &ClusterInfo, source: FoundVia) -> bool {
         let has_grown = other.members.iter().any(|new| !self.cluster.knows(new.id));
         has_grown && !self.has_others()
             || source == FoundVia::Members && !other.knows(self.own.member_id)
     }
 
     /// If each side has a change of members that the other lacks, either can be the copy.
-    fn is_old_copy_of(&self, other: &Roster) -> bool {
+    fn is_old_copy_of(&self, other: &ClusterInfo) -> bool {
         let has_grown = other.members.iter().any(|new| !self.cluster.knows(new.id));
         let has_additions = self.cluster.members().all(|member| other.knows(member.id));
         let has_removals = self.cluster.removed().all(|id| other.removed.contains(&id));
@@ -138,9 +138,9 @@ impl Standing {
         self.is_unwritten && self.own.is_sole_founder() && !is_chosen
     }
 
-    /// Returns true if this member is fresh, and gives way to `other`. A backup does not yield to a cluster that was
+    /// Returns true if this member loses no write by stopping for `other`. A restored backup would, if `other` was
     /// founded empty without it.
-    fn yields(&self, urls: &[String], other: &Roster) -> bool {
+    fn loses_nothing_for(&self, urls: &[String], other: &ClusterInfo) -> bool {
         let has_run_there = other.started().any(|member| is_at(member, urls));
         let is_restored = |member: &Member| other.cluster_id != cluster_id(&[member.id]);
         let is_restored_alone =
@@ -149,7 +149,7 @@ impl Standing {
     }
 }
 
-impl Roster {
+impl ClusterInfo {
     /// Returns true if this cluster was recovered, works, and has added a member at `urls` that has not started yet.
     pub fn awaits(&self, urls: &[String]) -> bool {
         let is_awaited = |member: &Member| member.client_urls.is_empty() && is_at(member, urls);

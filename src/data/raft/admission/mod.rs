@@ -30,8 +30,8 @@ use tracing::{info, warn};
 
 pub(crate) use self::decide::Files;
 use self::decide::{Action, Flags, HAS_DATA, OTHER_TOKEN, Question, combine, decide};
-pub use self::decide::{Mode, Reply};
-pub use self::judge::{FoundVia, Proof, Ruling, Standing};
+pub use self::decide::{Mode, PeerReply};
+pub use self::judge::{FoundVia, LocalMember, Proof, Verdict};
 pub use self::newcomer::Newcomer;
 use self::newcomer::{LOG_INTERVAL, MAX_PAUSE, MIN_PAUSE, wait_for_disk};
 use self::repair::Repair;
@@ -52,7 +52,7 @@ pub(crate) const FIND_PAUSE: Duration = Duration::from_millis(500);
 /// What a starting member needs from the network, apart from the peer protocol.
 pub trait PeerPort: Sync {
     /// Returns the reply of each address of `--join` or `--initial-cluster`: `Clusters`, `NoCluster`, `Later` or `Refused`.
-    fn clusters(&self) -> BoxFuture<'_, Vec<Reply>>;
+    fn clusters(&self) -> BoxFuture<'_, Vec<PeerReply>>;
 
     /// Asks the other members under which identity they know this member.
     fn find(&self) -> BoxFuture<'_, Result<KnownMember, Reason>>;
@@ -64,7 +64,7 @@ pub trait PeerPort: Sync {
 
 /// A running cluster, as its members describe it.
 #[derive(Clone, Debug, Default)]
-pub struct Roster {
+pub struct ClusterInfo {
     pub cluster_id: u64,
     pub incarnation: u64,
     /// The incarnations from whose data this cluster was forced or restored.
@@ -77,10 +77,10 @@ pub struct Roster {
     pub is_forced: bool,
 }
 
-impl Roster {
+impl ClusterInfo {
     /// Describes a cluster, without its leader.
-    pub fn of(cluster_id: u64, cluster: &Cluster) -> Roster {
-        Roster {
+    pub fn of(cluster_id: u64, cluster: &Cluster) -> ClusterInfo {
+        ClusterInfo {
             cluster_id,
             incarnation: cluster.incarnation(),
             ancestors: cluster.ancestors().to_vec(),
@@ -160,21 +160,21 @@ impl Admission<'_> {
         let new_id = fastrand::u64(1..u64::MAX);
         let start = Instant::now();
         let mut files = Files::Empty;
-        let mut reply = Reply::NotAsked;
+        let mut reply = PeerReply::NotAsked;
         let mut log_at = start;
         let mut listener: Option<Result<_, _>> = None;
 
         loop {
             // After each pause, read the disk again: `--init` may have run beside this process.
-            if let Reply::NotAsked = reply {
+            if let PeerReply::NotAsked = reply {
                 files = repair.files(&options.initial, clock.wall_ms())?;
             }
 
-            if files == Files::Empty && matches!(reply, Reply::OtherToken(_)) {
+            if files == Files::Empty && matches!(reply, PeerReply::OtherToken(_)) {
                 warn!("{OTHER_TOKEN}");
             }
 
-            let has_no_cluster = matches!(reply, Reply::NoCluster(_));
+            let has_no_cluster = matches!(reply, PeerReply::NoCluster(_));
             let action = decide(files, flags, reply);
 
             // A waiting member answers that it has no data, or `--init` could not tell it from one that loads its data.
@@ -184,7 +184,7 @@ impl Admission<'_> {
             reply = match action {
                 Action::Ask(question) => {
                     let asked = self.ask(question, files, new_id).await;
-                    asked.unwrap_or_else(Reply::Refused)
+                    asked.unwrap_or_else(PeerReply::Refused)
                 }
                 Action::Wait(reason) => {
                     if Instant::now() >= log_at {
@@ -192,7 +192,7 @@ impl Admission<'_> {
                         self.log_wait(&reason, has_no_cluster);
                     }
                     sleep((start.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE)).await;
-                    Reply::NotAsked
+                    PeerReply::NotAsked
                 }
                 Action::Found => return Ok(InitialState::New),
                 Action::Resume => return Ok(options.initial.state),
@@ -233,7 +233,7 @@ impl Admission<'_> {
         question: Question,
         files: Files,
         new_id: u64,
-    ) -> Result<Reply, Reason> {
+    ) -> Result<PeerReply, Reason> {
         let port = self.port;
         let connect = self.environment.connect.clone();
         let state = match question {
@@ -242,7 +242,7 @@ impl Admission<'_> {
             }
             Question::Address { retries } => return Ok(self.look_up(retries).await),
             Question::Removal(own) => return Ok(self.check_removal(own).await),
-            Question::Join(roster) => return self.join(roster, files, new_id).await,
+            Question::Join(cluster_info) => return self.join(cluster_info, files, new_id).await,
             Question::Founders => {
                 let founder = Arc::new(self.founder()?);
                 let _listener = port.listen(Some(founder.clone()))?;
@@ -266,9 +266,9 @@ impl Admission<'_> {
         };
 
         Ok(match state {
-            InitialState::New => Reply::NotFounded,
-            InitialState::Existing(None) => Reply::Founded,
-            InitialState::Existing(Some(own)) => Reply::Admitted(own),
+            InitialState::New => PeerReply::NotFounded,
+            InitialState::Existing(None) => PeerReply::Founded,
+            InitialState::Existing(Some(own)) => PeerReply::Admitted(own),
         })
     }
 
@@ -276,7 +276,7 @@ impl Admission<'_> {
         Newcomer::founder(&self.options.initial, self.environment.connect.clone())
     }
 
-    async fn look_up(&self, retries: bool) -> Reply {
+    async fn look_up(&self, retries: bool) -> PeerReply {
         // The addresses of `--join` may be stale, and a sole founder has none. The current members show theirs when they
         // connect. A member that is still joining shows none, so its call is not enough.
         let needs_unknown_peers = self.mode == Mode::Join || retries && self.is_alone();
@@ -291,11 +291,11 @@ impl Admission<'_> {
         let owner = wal::owner(&*self.environment.disk, &log_dir);
         match found {
             Ok(known) if owner.is_some_and(|owner| owner.cluster_id != known.own.cluster_id) => {
-                Reply::OtherCluster(known)
+                PeerReply::OtherCluster(known)
             }
-            Ok(known) if self.has_other_token(&known) => Reply::OtherToken(known),
-            Ok(known) => Reply::Listed(known),
-            Err(reason) => Reply::NotListed(reason),
+            Ok(known) if self.has_other_token(&known) => PeerReply::OtherToken(known),
+            Ok(known) => PeerReply::Listed(known),
+            Err(reason) => PeerReply::NotListed(reason),
         }
     }
 
@@ -307,7 +307,7 @@ impl Admission<'_> {
         self.mode == Mode::New && !known.is_awaited && self.founder().is_ok_and(differs)
     }
 
-    async fn check_removal(&self, own: Identity) -> Reply {
+    async fn check_removal(&self, own: Identity) -> PeerReply {
         let found = self.port.find().await;
         let connect = self.environment.connect.clone();
 
@@ -320,22 +320,22 @@ impl Admission<'_> {
 
         match others {
             Some(others) if others.is_rejected(own).await => {
-                found.map_or(Reply::Removed, Reply::Listed)
+                found.map_or(PeerReply::Removed, PeerReply::Listed)
             }
-            _ => found.map_or_else(Reply::NotListed, |_| Reply::Admitted(own)),
+            _ => found.map_or_else(PeerReply::NotListed, |_| PeerReply::Admitted(own)),
         }
     }
 
     async fn join(
         &mut self,
-        roster: Roster,
+        cluster_info: ClusterInfo,
         files: Files,
         member_id: u64,
-    ) -> Result<Reply, Reason> {
+    ) -> Result<PeerReply, Reason> {
         let initial = &self.options.initial;
-        let cluster_id = roster.cluster_id;
+        let cluster_id = cluster_info.cluster_id;
         let peer_urls = Vec::from_iter(initial.advertise_peer_urls.iter().map(Url::to_string));
-        let former = roster.members.iter().find(|member| {
+        let former = cluster_info.members.iter().find(|member| {
             let has_run = !member.client_urls.is_empty();
             has_run && member.peer_urls.iter().any(|url| peer_urls.contains(url))
         });
@@ -344,7 +344,7 @@ impl Admission<'_> {
             cluster_id,
             member_id,
         };
-        let members = roster
+        let members = cluster_info
             .members
             .iter()
             .map(|member| (member.id, member.peer_urls.clone()));
@@ -360,7 +360,7 @@ impl Admission<'_> {
 
         match (files, former) {
             (Files::EmptyLog(admitted), _) if !newcomer.is_rejected(admitted).await => {
-                return Ok(Reply::Admitted(admitted));
+                return Ok(PeerReply::Admitted(admitted));
             }
             (Files::Empty, Some(former)) => {
                 kv_metrics::REBUILT.set(1);

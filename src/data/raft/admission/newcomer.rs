@@ -58,7 +58,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::decide::{OTHER_TOKEN, combine};
-use super::{KnownMember, PeerPort, REMOVED, Reply, Roster};
+use super::{ClusterInfo, KnownMember, PeerPort, PeerReply, REMOVED};
 use crate::identity::Identity;
 use crate::initial::{InitialFlags, InitialState};
 use crate::peers::link::{Answer, Ask, ask_member};
@@ -198,7 +198,7 @@ impl Newcomer {
 
     /// Returns true if this founder belongs to a cluster that has another ID than its flags describe. That is so after a
     /// restore, or if the cluster was founded by other members.
-    fn belongs_to(&self, other: &Roster) -> bool {
+    fn belongs_to(&self, other: &ClusterInfo) -> bool {
         let members = other.members.iter().map(|member| member.id);
         let ids = members.chain(other.removed.iter().copied());
         let urls = Vec::from_iter(self.urls[&self.own.member_id].split(',').map(String::from));
@@ -349,7 +349,7 @@ impl Newcomer {
                         continue;
                     }
 
-                    if let Reply::Clusters(found) = combine(port.clusters().await) {
+                    if let PeerReply::Clusters(found) = combine(port.clusters().await) {
                         if found.iter().any(|other| self.belongs_to(other)) {
                             return Ok(InitialState::Existing(None));
                         }
@@ -546,7 +546,7 @@ impl Newcomer {
     }
 
     /// Asks the leader to add this member. Sends the request to all members, because the leader is unknown.
-    pub(super) async fn ask_to_join(&self, join: Join) -> Reply {
+    pub(super) async fn ask_to_join(&self, join: Join) -> PeerReply {
         let mut answers = self.ask_all(self.own, Lane::Control, Ask::Join(join));
         let mut from_leader = None;
         let mut failures = Vec::new();
@@ -558,14 +558,14 @@ impl Newcomer {
                         "local-member-id" = format!("{:x}", self.own.member_id),
                         "this member has joined the cluster and receives all data from the other members"
                     );
-                    return Reply::Admitted(self.own);
+                    return PeerReply::Admitted(self.own);
                 }
                 // Wait for the other responses: this one may be from a deposed leader.
                 Ok(Answer::Joined(joined)) => from_leader = joined.obstacle,
                 Ok(Answer::Refusal(refusal)) if refusal.removed => {
                     let reason =
                         "the cluster has removed this member while it joined; start it again";
-                    return Reply::Refused(reason.into());
+                    return PeerReply::Refused(reason.into());
                 }
                 Ok(Answer::Refusal(refusal)) => failures.push(refusal.reason),
                 Ok(_) => failures.push("unexpected response".into()),
@@ -574,9 +574,9 @@ impl Newcomer {
         }
 
         match from_leader {
-            Some(Obstacle::Rejected(reason)) => Reply::Refused(reason.into()),
-            Some(Obstacle::Wait(reason)) => Reply::Later(reason.into()),
-            None => Reply::Later(reason!(
+            Some(Obstacle::Rejected(reason)) => PeerReply::Refused(reason.into()),
+            Some(Obstacle::Wait(reason)) => PeerReply::Later(reason.into()),
+            None => PeerReply::Later(reason!(
                 "no leader answers ({}); a majority of the members must run, and this member must reach {}",
                 failures.join("; "),
                 self.urls_of(&self.others)

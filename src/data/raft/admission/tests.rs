@@ -34,12 +34,12 @@ fn flags() -> [(&'static str, Flags); 6] {
     ]
 }
 
-fn replies() -> Vec<(&'static str, Reply)> {
+fn replies() -> Vec<(&'static str, PeerReply)> {
     let cluster = |incarnation| {
-        Reply::Clusters(vec![Roster {
+        PeerReply::Clusters(vec![ClusterInfo {
             cluster_id: 1,
             incarnation,
-            ..Roster::default()
+            ..ClusterInfo::default()
         }])
     };
     let known = |has_run, dispensable| KnownMember {
@@ -51,12 +51,12 @@ fn replies() -> Vec<(&'static str, Reply)> {
         is_awaited: false,
     };
     let [none, later, refused] = [
-        Reply::NoCluster("".into()),
-        Reply::Later("".into()),
-        Reply::Refused("".into()),
+        PeerReply::NoCluster("".into()),
+        PeerReply::Later("".into()),
+        PeerReply::Refused("".into()),
     ];
     vec![
-        ("not asked", Reply::NotAsked),
+        ("not asked", PeerReply::NotAsked),
         ("no cluster", combine(vec![none.clone(), none.clone()])),
         (
             "a cluster",
@@ -68,19 +68,19 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ),
         ("later", combine(vec![later.clone(), none])),
         ("refused", combine(vec![refused, later])),
-        ("not founded", Reply::NotFounded),
-        ("founded", Reply::Founded),
-        ("listed", Reply::Listed(known(true, true))),
-        ("needed for quorum", Reply::Listed(known(true, false))),
-        ("other token", Reply::OtherToken(known(true, true))),
+        ("not founded", PeerReply::NotFounded),
+        ("founded", PeerReply::Founded),
+        ("listed", PeerReply::Listed(known(true, true))),
+        ("needed for quorum", PeerReply::Listed(known(true, false))),
+        ("other token", PeerReply::OtherToken(known(true, true))),
         (
             "other token and never ran",
-            Reply::OtherToken(known(false, true)),
+            PeerReply::OtherToken(known(false, true)),
         ),
-        ("other cluster", Reply::OtherCluster(known(true, true))),
-        ("not listed", Reply::NotListed("".into())),
-        ("removed", Reply::Removed),
-        ("admitted", Reply::Admitted(OWN)),
+        ("other cluster", PeerReply::OtherCluster(known(true, true))),
+        ("not listed", PeerReply::NotListed("".into())),
+        ("removed", PeerReply::Removed),
+        ("admitted", PeerReply::Admitted(OWN)),
     ]
 }
 
@@ -115,7 +115,7 @@ fn select<T: Clone>(all: &[(&str, T)], cell: &str) -> Vec<T> {
 }
 
 /// Calls `check` with each combination that the three cells name, and its action.
-fn each(cells: [&str; 3], check: impl Fn(Files, Mode, &Reply, &str)) {
+fn each(cells: [&str; 3], check: impl Fn(Files, Mode, &PeerReply, &str)) {
     for files in select(&FILES, cells[0]) {
         for flags in select(&flags(), cells[1]) {
             for reply in select(&replies(), cells[2]) {

@@ -189,13 +189,13 @@ impl Node {
             environment,
             mut opened,
         } = unstarted;
-        let is_forced = options.force_new_cluster || opened.standing.is_forcing;
+        let is_forced = options.force_new_cluster || opened.local.is_forcing;
 
-        if opened.standing.is_forcing {
+        if opened.local.is_forcing {
             let timeout = 2 * options.timing.election;
             let connect = &*environment.connect;
             opened
-                .standing
+                .local
                 .ask_members(connect, opened.members(), timeout)
                 .await?;
 
@@ -211,7 +211,7 @@ impl Node {
 
         // A new member that replayed the log from its beginning would take the former incarnation, and then reject this
         // member. The log is checked besides the flag, because a forced start may have been killed.
-        let was_forced = opened.standing.is_forcing || opened.standing.cluster.is_forced();
+        let was_forced = opened.local.is_forcing || opened.local.cluster.is_forced();
         let (_, purged) = opened.log.bounds();
         let begins_with_former_cluster = was_forced && purged.is_none();
 

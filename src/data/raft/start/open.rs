@@ -20,7 +20,7 @@ use tracing::{info, warn};
 
 use super::data_dir::DataDir;
 use super::{data_dir, pair};
-use crate::admission::Standing;
+use crate::admission::LocalMember;
 use crate::apply::State;
 use crate::apply::checkpoint::CheckpointConfig;
 use crate::identity::Identity;
@@ -34,7 +34,7 @@ pub(crate) struct Opened {
     /// The initial members, if this member must found the cluster.
     pub(crate) plan: Option<Plan>,
     /// The cluster after the last entry of the log.
-    pub(crate) standing: Standing,
+    pub(crate) local: LocalMember,
     pub(crate) log: Arc<Log>,
     pub(crate) state: Arc<State>,
     /// Where the index checkpoint is kept.
@@ -96,14 +96,14 @@ impl Opened {
         let machine = checkpoint.restore(&tables, &options.machine)?;
         let ahead_of_log = align_log(options, &**disk, &dir, &log, &machine, was_replaced)?;
 
-        let standing = standing(identity, &log, &machine, options, dir.has_log)?;
+        let local = local_member(identity, &log, &machine, options, dir.has_log)?;
         let history = options.history_bytes;
         let now = environment.clock.uptime();
         let state = State::new(identity.member_id, machine, tables, history, now);
         Ok(Opened {
             identity,
             plan,
-            standing,
+            local,
             log,
             state: Arc::new(state),
             checkpoint,
@@ -132,7 +132,7 @@ impl Opened {
         }
 
         let applied = self.state.cluster().clone();
-        let members = applied.members().chain(self.standing.cluster.members());
+        let members = applied.members().chain(self.local.cluster.members());
         let peers = members.map(|member| {
             let peer = entry::Peer {
                 peer_urls: member.peer_urls.clone(),
@@ -175,7 +175,7 @@ impl Opened {
         }
 
         // The state records a force as the replacement of an incarnation. Restored or imported data has none yet.
-        if self.standing.cluster.incarnation() == 0 {
+        if self.local.cluster.incarnation() == 0 {
             self.log.force_membership(own, peer.clone(), 0)?;
         }
         self.log.force_membership(own, peer, revision.unwrap_or(0))
@@ -189,13 +189,13 @@ impl Opened {
 }
 
 /// Describes the cluster as it will be once the whole log is applied. After a crash, the tables lack the newest changes.
-fn standing(
+fn local_member(
     own: Identity,
     log: &Log,
     machine: &Machine,
     options: &Options,
     has_log: bool,
-) -> Result<Standing, Fault> {
+) -> Result<LocalMember, Fault> {
     let applied = machine.applied().map(|applied| applied.index);
     let is_applied = applied >= Some(log.last_index());
     let changes = log.cluster_changes_after(applied);
@@ -222,7 +222,7 @@ fn standing(
     let is_sole_voter = voters.eq([&own.member_id]);
     // The forced entry also raises the revision. It removes no member if there is no other.
     let raises_alone = options.raise_revision && is_sole_voter && cluster.members().len() == 1;
-    Ok(Standing {
+    Ok(LocalMember {
         own,
         cluster: Arc::new(cluster),
         is_starting: true,

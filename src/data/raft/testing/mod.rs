@@ -201,10 +201,10 @@ impl crate::Node {
     }
 
     /// The cluster, as this member describes it to a joiner.
-    pub fn roster(&self) -> crate::admission::Roster {
-        crate::admission::Roster {
+    pub fn cluster_info(&self) -> crate::admission::ClusterInfo {
+        crate::admission::ClusterInfo {
             has_leader: self.has_leader(),
-            ..crate::admission::Roster::of(self.identity().cluster_id, &self.cluster())
+            ..crate::admission::ClusterInfo::of(self.identity().cluster_id, &self.cluster())
         }
     }
 

@@ -144,10 +144,10 @@ fn id(node: &Node) -> u64 {
 }
 
 impl PeerPort for Host {
-    fn clusters(&self) -> BoxFuture<'_, Vec<admission::Reply>> {
+    fn clusters(&self) -> BoxFuture<'_, Vec<admission::PeerReply>> {
         let nodes = self.net.0.lock();
         let newest = nodes.values().max_by_key(|node| node.status().applied);
-        let reply = newest.map(|node| admission::Reply::Clusters(vec![node.roster()]));
+        let reply = newest.map(|node| admission::PeerReply::Clusters(vec![node.cluster_info()]));
         std::future::ready(Vec::from_iter(reply)).boxed()
     }
 

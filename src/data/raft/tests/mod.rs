@@ -102,7 +102,7 @@ pub(crate) type Find<'a> =
 pub(crate) struct Finds<'a, 'b>(pub(crate) &'b Find<'a>);
 
 impl PeerPort for Finds<'_, '_> {
-    fn clusters(&self) -> BoxFuture<'_, Vec<admission::Reply>> {
+    fn clusters(&self) -> BoxFuture<'_, Vec<admission::PeerReply>> {
         unreachable!("there is no --join")
     }
 

@@ -13,7 +13,7 @@ use kv_api::kvpb::{MemberChange, Renewal};
 use kv_etcd_files::messages;
 use kv_net::rpc::Method;
 use kv_net::{Remote, RequestBody, Url};
-use kv_raft::admission::Roster;
+use kv_raft::admission::ClusterInfo;
 use kv_raft::{Identity, LeaseService, LogJoin, Wire};
 use kv_requests::DataService;
 use kv_runtime::task::Tracker;
@@ -124,14 +124,14 @@ fn members(member: &Member) -> Response<Body> {
     let mut response = answer(StatusCode::OK, JSON, text);
 
     let cluster = member.node.cluster();
-    let roster = Roster::of(member.identity().cluster_id, &cluster);
+    let cluster_info = ClusterInfo::of(member.identity().cluster_id, &cluster);
     let list = |ids: &[u64]| {
         let ids = Vec::from_iter(ids.iter().map(|id| format!("{id:x}")));
         HeaderValue::try_from(ids.join(",")).expect("hex digits and commas")
     };
     let headers = response.headers_mut();
-    headers.insert(peer_dialer::REMOVED, list(&roster.removed));
-    headers.insert(peer_dialer::ANCESTORS, list(&roster.ancestors));
+    headers.insert(peer_dialer::REMOVED, list(&cluster_info.removed));
+    headers.insert(peer_dialer::ANCESTORS, list(&cluster_info.ancestors));
     write_id(headers, peer_dialer::INCARNATION, cluster.incarnation());
     write_id(headers, peer_dialer::LEADER, member.node.status().leader);
     write_id(headers, peer_dialer::FORCED, cluster.is_forced().into());

@@ -49,7 +49,7 @@ use crate::peer_dialer::PeerDialer;
 use crate::startup::configure::Configured;
 use crate::startup::late_disk::Directories;
 use crate::startup::listener::{Probes, StartupListener};
-use crate::startup::peer_port::Network;
+use crate::startup::peer_port::RealPeerPort;
 use crate::startup::running::Running;
 use crate::{member_list, v2_proxy};
 
@@ -387,7 +387,7 @@ async fn identify(
         return Ok(options);
     }
 
-    let mut network = Network::new(config, tls);
+    let mut network = RealPeerPort::new(config, tls);
     network.sockets = peer;
     if blank && config.join.is_empty() {
         let known = config.clone();
@@ -506,7 +506,7 @@ async fn start_member(
     options.rules.verifies_peers = verifies_peers(config, tls);
 
     repair::wait_for_space(config).await;
-    let check = |standing| Network::new(config, tls).check(standing);
+    let check = |local| RealPeerPort::new(config, tls).check(local);
     let started = kv_raft::repair::start_if(options, environment, check).await;
     started.inspect_err(repair::restart_after)
 }
@@ -521,7 +521,7 @@ async fn wait_for_signal_or_removal(
         node.removed().await;
         // If a new member with the same address has replaced this one, `rejoin` restarts the process and does not
         // return.
-        let network = Network::new(&member.config, &member.tls);
+        let network = RealPeerPort::new(&member.config, &member.tls);
         let network = network.with_peers_of(&node.cluster(), node.identity().member_id);
         repair::rejoin(node, &network).await;
     };

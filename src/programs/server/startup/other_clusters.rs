@@ -8,14 +8,14 @@ use futures_util::future::join_all;
 use kv_interfaces::Fault;
 use kv_metrics as metrics;
 use kv_net::Url;
-use kv_raft::admission::{FoundVia, Proof, Reply, Roster, Ruling, Standing};
+use kv_raft::admission::{ClusterInfo, FoundVia, LocalMember, PeerReply, Proof, Verdict};
 use kv_runtime::signals::ShutdownCause;
 use tracing::{info, warn};
 
-use super::peer_port::Network;
+use super::peer_port::RealPeerPort;
 use super::{log_removal, repair};
 use crate::member::Member;
-use crate::member_list::{fetch_roster, texts};
+use crate::member_list::{fetch_cluster_info, texts};
 
 /// The pause between two rounds of requests.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ type End = Result<ShutdownCause, Fault>;
 type Report = BTreeSet<(String, bool)>;
 
 /// An address at which another cluster may run.
-pub(super) struct Lead {
+pub(super) struct AddressToAsk {
     pub(super) url: Url,
     pub(super) source: FoundVia,
     /// The name that `--initial-cluster` has for the address. That flag is often years old, and its addresses may have
@@ -39,24 +39,32 @@ pub(super) struct Lead {
     pub(super) name: Option<String>,
 }
 
-impl Lead {
-    pub(super) fn all(urls: Vec<Url>, source: FoundVia) -> Vec<Lead> {
-        let lead = |url| Lead {
+impl AddressToAsk {
+    pub(super) fn all(urls: Vec<Url>, source: FoundVia) -> Vec<AddressToAsk> {
+        let address = |url| AddressToAsk {
             url,
             source,
             name: None,
         };
-        urls.into_iter().map(lead).collect()
+        urls.into_iter().map(address).collect()
     }
 
     /// Returns the cluster in the `reply` from this address.
-    pub(super) fn roster(&self, reply: Reply) -> Option<Roster> {
-        let Reply::Clusters(mut found) = reply else {
+    pub(super) fn cluster_info(&self, reply: PeerReply) -> Option<ClusterInfo> {
+        let PeerReply::Clusters(mut found) = reply else {
             return None;
         };
-        let roster = found.pop()?;
-        let has_name = |name: &String| roster.members.iter().any(|member| member.name == *name);
-        self.name.as_ref().is_none_or(has_name).then_some(roster)
+        let cluster_info = found.pop()?;
+        let has_name = |name: &String| {
+            cluster_info
+                .members
+                .iter()
+                .any(|member| member.name == *name)
+        };
+        self.name
+            .as_ref()
+            .is_none_or(has_name)
+            .then_some(cluster_info)
     }
 }
 
@@ -109,16 +117,16 @@ pub(super) async fn check(member: &Member) -> ControlFlow<End, Report> {
     let mut report = Report::new();
 
     // A member may have joined during the requests, or a client may have written.
-    let standing = Standing::of(&member.node);
+    let local = LocalMember::of(&member.node);
     for (other, source) in found {
-        match standing.judge(&own_urls, &other, source) {
-            Ruling::Run => {}
-            Ruling::Report => drop(report.insert((other.peer_urls(), other.has_leader))),
-            Ruling::Exit(proof) if proof == Proof::Awaited || standing.has_others() => {
+        match local.judge(&own_urls, &other, source) {
+            Verdict::Run => {}
+            Verdict::Report => drop(report.insert((other.peer_urls(), other.has_leader))),
+            Verdict::Exit(proof) if proof == Proof::Awaited || local.has_others() => {
                 return Break(Ok(leave(member, &other, proof)));
             }
-            Ruling::Exit(proof) => {
-                let fault = standing.second_cluster(&other, source, proof);
+            Verdict::Exit(proof) => {
+                let fault = local.second_cluster(&other, source, proof);
                 return Break(Err(stop(member, fault, source)));
             }
         }
@@ -136,7 +144,7 @@ fn stop(member: &Member, fault: Fault, source: FoundVia) -> Fault {
 }
 
 /// Ends a member that a recovery has replaced, like any removed member. One without data joins the recovered cluster.
-fn leave(member: &Member, other: &Roster, proof: Proof) -> ShutdownCause {
+fn leave(member: &Member, other: &ClusterInfo, proof: Proof) -> ShutdownCause {
     if proof == Proof::Awaited {
         repair::rejoin_recovered(&member.node);
     }
@@ -151,29 +159,29 @@ fn leave(member: &Member, other: &Roster, proof: Proof) -> ShutdownCause {
 }
 
 /// Returns the clusters at the addresses in this member's flags, in its member list, and of its unknown peers.
-async fn find(member: &Member) -> Vec<(Roster, FoundVia)> {
+async fn find(member: &Member) -> Vec<(ClusterInfo, FoundVia)> {
     let config = &member.config;
     let node = &member.node;
     let foreign = node.foreign_urls();
     let foreign = foreign.iter().flat_map(|url| Url::parse(url)).collect();
-    let mut leads = Lead::all(foreign, FoundVia::Members);
-    leads.extend(Network::new(config, &member.tls).leads(&Standing::of(node)));
+    let mut addresses = AddressToAsk::all(foreign, FoundVia::Members);
+    addresses.extend(RealPeerPort::new(config, &member.tls).addresses(&LocalMember::of(node)));
     // A member that is still joining cannot tell its own cluster from another.
     if node.cluster().incarnation() != 0 {
         let unknown_peers = member.unknown_peers.within(UNKNOWN_PEER_LIFETIME);
-        leads.extend(Lead::all(unknown_peers, FoundVia::UnknownPeer));
+        addresses.extend(AddressToAsk::all(unknown_peers, FoundVia::UnknownPeer));
     }
 
     // This member becomes an unknown peer of the other cluster, so that both sides report. It does not call one back
     // in that way, because the two would never forget each other.
-    let ask = async |lead: Lead| {
-        let own_urls = match lead.source {
+    let ask = async |address: AddressToAsk| {
+        let own_urls = match address.source {
             FoundVia::UnknownPeer => &[][..],
             _ => &config.advertise_peer,
         };
-        let reply = fetch_roster(&member.tls.dialer, &lead.url, own_urls).await;
-        Some((lead.roster(reply)?, lead.source))
+        let reply = fetch_cluster_info(&member.tls.dialer, &address.url, own_urls).await;
+        Some((address.cluster_info(reply)?, address.source))
     };
-    let found = join_all(leads.into_iter().map(ask)).await;
+    let found = join_all(addresses.into_iter().map(ask)).await;
     found.into_iter().flatten().collect()
 }

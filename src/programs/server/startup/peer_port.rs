@@ -10,7 +10,7 @@ use kv_interfaces::{Fault, Reason, reason};
 use kv_net::dns::resolve;
 use kv_net::{Bound, Url};
 use kv_raft::admission::{
-    FoundVia, KnownMember, Newcomer, PeerPort, Proof, Reply, Ruling, Standing,
+    FoundVia, KnownMember, LocalMember, Newcomer, PeerPort, PeerReply, Proof, Verdict,
 };
 use kv_runtime::blocking::blocking;
 use kv_state::cluster::{Cluster, member_id};
@@ -21,11 +21,11 @@ use tracing::warn;
 
 use crate::config::Config;
 use crate::member_list::{
-    LOCATE_TIMEOUT, Members, UnknownPeers, fetch_roster, find_at, find_by_name, other_founders,
-    others, resolve_all, texts,
+    LOCATE_TIMEOUT, Members, UnknownPeers, fetch_cluster_info, find_at, find_by_name,
+    other_founders, others, resolve_all, texts,
 };
 use crate::startup::listener::StartupListener;
-use crate::startup::other_clusters::Lead;
+use crate::startup::other_clusters::AddressToAsk;
 use crate::startup::tls_move::{self, Step};
 use crate::tls::Tls;
 
@@ -34,7 +34,7 @@ const UNKNOWN_PEERS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause between two requests to a member that is still starting.
 const START_POLL: Duration = Duration::from_millis(200);
 
-pub(super) struct Network<'a> {
+pub(super) struct RealPeerPort<'a> {
     config: &'a Config,
     tls: &'a Tls,
     /// The addresses to ask.
@@ -46,9 +46,9 @@ pub(super) struct Network<'a> {
     pub(super) listed: Option<Members>,
 }
 
-impl<'a> Network<'a> {
-    pub(super) fn new(config: &'a Config, tls: &'a Tls) -> Network<'a> {
-        Network {
+impl<'a> RealPeerPort<'a> {
+    pub(super) fn new(config: &'a Config, tls: &'a Tls) -> RealPeerPort<'a> {
+        RealPeerPort {
             config,
             tls,
             others: others(config),
@@ -59,7 +59,7 @@ impl<'a> Network<'a> {
     }
 
     /// Also asks the members of `cluster`, except for `own`.
-    pub(super) fn with_peers_of(mut self, cluster: &Cluster, own: u64) -> Network<'a> {
+    pub(super) fn with_peers_of(mut self, cluster: &Cluster, own: u64) -> RealPeerPort<'a> {
         let peers = cluster.members().filter(|peer| peer.id != own);
         let urls = peers.flat_map(|peer| &peer.peer_urls);
         self.others.extend(urls.flat_map(|url| Url::parse(url)));
@@ -115,68 +115,72 @@ impl<'a> Network<'a> {
     }
 
     /// Returns the addresses in the flags at which a lone member looks for another cluster.
-    pub(super) fn leads(&self, standing: &Standing) -> Vec<Lead> {
-        if standing.has_others() {
+    pub(super) fn addresses(&self, local: &LocalMember) -> Vec<AddressToAsk> {
+        if local.has_others() {
             return Vec::new();
         }
         if !self.config.join.is_empty() {
-            return Lead::all(self.others.clone(), FoundVia::Join);
+            return AddressToAsk::all(self.others.clone(), FoundVia::Join);
         }
         // As in etcd, other members with data ignore `--initial-cluster`.
-        if !standing.is_recovered() {
+        if !local.is_recovered() {
             return Vec::new();
         }
 
-        let mut leads = Vec::new();
+        let mut addresses = Vec::new();
         for (name, urls) in other_founders(self.config) {
-            leads.extend(urls.into_iter().map(|url| Lead {
+            addresses.extend(urls.into_iter().map(|url| AddressToAsk {
                 url,
                 source: FoundVia::InitialCluster,
                 name: Some(name.clone()),
             }));
         }
-        leads
+        addresses
     }
 
-    /// Fails if the cluster at `lead` keeps this member from starting.
-    async fn check_lead(&self, standing: &Standing, lead: Lead) -> Result<(), Fault> {
+    /// Fails if the cluster at `address` keeps this member from starting.
+    async fn check_address(&self, local: &LocalMember, address: AddressToAsk) -> Result<(), Fault> {
         // Members that start at the same moment cannot answer each other. If they were restored one by one, each would
         // become a cluster. So a fresh member waits for those with a lower address, which do not wait for it.
-        let is_lower = self.config.advertise_peer.iter().all(|own| lead.url < *own);
+        let is_lower = self
+            .config
+            .advertise_peer
+            .iter()
+            .all(|own| address.url < *own);
         let deadline = Instant::now() + 2 * LOCATE_TIMEOUT;
         let reply = loop {
-            let reply = fetch_roster(&self.tls.dialer, &lead.url, &[]).await;
-            let waits = standing.is_fresh() && is_lower && Instant::now() < deadline;
-            if !waits || !matches!(reply, Reply::Later(_)) {
+            let reply = fetch_cluster_info(&self.tls.dialer, &address.url, &[]).await;
+            let waits = local.is_fresh() && is_lower && Instant::now() < deadline;
+            if !waits || !matches!(reply, PeerReply::Later(_)) {
                 break reply;
             }
             tokio::time::sleep(START_POLL).await;
         };
 
-        let Some(other) = lead.roster(reply) else {
+        let Some(other) = address.cluster_info(reply) else {
             return Ok(());
         };
-        match standing.judge(&texts(&self.config.advertise_peer), &other, lead.source) {
+        match local.judge(&texts(&self.config.advertise_peer), &other, address.source) {
             // Only a running member can rejoin.
-            Ruling::Run | Ruling::Report | Ruling::Exit(Proof::Awaited) => Ok(()),
-            Ruling::Exit(proof) => Err(standing.second_cluster(&other, lead.source, proof)),
+            Verdict::Run | Verdict::Report | Verdict::Exit(Proof::Awaited) => Ok(()),
+            Verdict::Exit(proof) => Err(local.second_cluster(&other, address.source, proof)),
         }
     }
 
     /// Fails if a member with this data must not start.
-    pub(super) async fn check(self, standing: Standing) -> Result<(), Fault> {
-        let leads = self.leads(&standing).into_iter();
-        try_join_all(leads.map(|lead| self.check_lead(&standing, lead))).await?;
+    pub(super) async fn check(self, local: LocalMember) -> Result<(), Fault> {
+        let addresses = self.addresses(&local).into_iter();
+        try_join_all(addresses.map(|address| self.check_address(&local, address))).await?;
 
         let config = self.config;
-        let id = standing.own.member_id;
-        let Some(own) = standing.cluster.member(id) else {
+        let id = local.own.member_id;
+        let Some(own) = local.cluster.member(id) else {
             return Ok(());
         };
-        self.check_copy(&standing, own).await?;
+        self.check_copy(&local, own).await?;
 
         let is_host_advertised = !config.host.is_empty() && !config.explicit.advertise_peer;
-        let has_others = standing.cluster.members().any(|member| member.id != id);
+        let has_others = local.cluster.members().any(|member| member.id != id);
         let advice = match tls_move::step(config, id, &own.peer_urls) {
             Step::Both => return Ok(()),
             Step::Missed(advice) if has_others => Some(advice),
@@ -184,11 +188,11 @@ impl<'a> Network<'a> {
             _ => return Ok(()),
         };
 
-        match (self.find_move(&standing).await, advice) {
+        match (self.find_move(&local).await, advice) {
             (None, _) => Ok(()),
-            (Some((old, new)), None) => check_move(&standing, &old, &new),
+            (Some((old, new)), None) => check_move(&local, &old, &new),
             (Some((old, new)), Some(advice)) if is_host_advertised => {
-                let checked = check_move(&standing, &old, &new);
+                let checked = check_move(&local, &old, &new);
                 checked.map_err(|_| Fault::Misconfigured(advice.into()))
             }
             // etcd starts with such URL flags, and its operators may update the member afterwards.
@@ -200,7 +204,7 @@ impl<'a> Network<'a> {
     }
 
     /// Fails if member `own`'s data is at the address of another member. If it is a copy, both would use one vote.
-    async fn check_copy(&self, standing: &Standing, own: &Member) -> Result<(), Fault> {
+    async fn check_copy(&self, local: &LocalMember, own: &Member) -> Result<(), Fault> {
         let config = self.config;
         let urls = texts(&config.advertise_peer);
         let is_here = |member: &&Member| member.peer_urls.iter().any(|url| urls.contains(url));
@@ -212,7 +216,7 @@ impl<'a> Network<'a> {
 
         // etcd reads the advertised URLs only at the first start, so they may be stale. Then the name still fits, and
         // the member listens elsewhere.
-        let listed = standing.cluster.members().find(is_here);
+        let listed = local.cluster.members().find(is_here);
         let listens_here = config
             .listen_peer
             .iter()
@@ -222,11 +226,9 @@ impl<'a> Network<'a> {
         }
 
         // The addresses may have changed while this member was down.
-        let network = Network::new(config, self.tls).with_peers_of(&standing.cluster, own.id);
+        let network = RealPeerPort::new(config, self.tls).with_peers_of(&local.cluster, own.id);
         let owner = match network.find().await {
-            Ok(known) if known.own.cluster_id == standing.own.cluster_id => {
-                Some(known.own.member_id)
-            }
+            Ok(known) if known.own.cluster_id == local.own.cluster_id => Some(known.own.member_id),
             _ => listed.map(|member| member.id),
         };
         let Some(owner) = owner.filter(|owner| *owner != own.id) else {
@@ -246,9 +248,9 @@ impl<'a> Network<'a> {
     }
 
     /// Returns the peer URLs at which the cluster knows this member, and those of its flags, if they differ.
-    async fn find_move(self, standing: &Standing) -> Option<(String, String)> {
-        let id = standing.own.member_id;
-        let old = standing.cluster.member(id)?.peer_urls.clone();
+    async fn find_move(self, local: &LocalMember) -> Option<(String, String)> {
+        let id = local.own.member_id;
+        let old = local.cluster.member(id)?.peer_urls.clone();
         let new = texts(&self.config.advertise_peer);
         if old == new {
             return None;
@@ -261,7 +263,7 @@ impl<'a> Network<'a> {
         }
 
         // The update may have happened while this member was down.
-        let found = self.with_peers_of(&standing.cluster, id).find().await;
+        let found = self.with_peers_of(&local.cluster, id).find().await;
         found.is_err().then_some(texts)
     }
 
@@ -275,14 +277,14 @@ impl<'a> Network<'a> {
 }
 
 /// Checks a member whose `--host` gives the peer URLs `new`, while its cluster knows it at `old`.
-fn check_move(standing: &Standing, old: &str, new: &str) -> Result<(), Fault> {
+fn check_move(local: &LocalMember, old: &str, new: &str) -> Result<(), Fault> {
     let mismatch =
         format!("the cluster knows this member at {old}, but --host and the TLS flags give {new}");
     let update = format!(
         "kv member update {:x} --peer-urls={new}",
-        standing.own.member_id
+        local.own.member_id
     );
-    if standing.has_others() {
+    if local.has_others() {
         return Err(Fault::Misconfigured(reason!(
             "{mismatch}. Restore these flags, or first run this with the --endpoints of a running member:  {update}"
         )));
@@ -291,17 +293,17 @@ fn check_move(standing: &Standing, old: &str, new: &str) -> Result<(), Fault> {
     Ok(())
 }
 
-impl PeerPort for Network<'_> {
-    fn clusters(&self) -> BoxFuture<'_, Vec<Reply>> {
+impl PeerPort for RealPeerPort<'_> {
+    fn clusters(&self) -> BoxFuture<'_, Vec<PeerReply>> {
         Box::pin(async move {
-            let ask = |url| fetch_roster(&self.tls.dialer, url, &[]);
+            let ask = |url| fetch_cluster_info(&self.tls.dialer, url, &[]);
             let mut replies = join_all(self.others.iter().map(ask)).await;
 
             // An unknown peer may belong to a cluster that had this address before. So it only appears in the log.
             let mut unknown_peers = self.unknown_peers.urls();
             unknown_peers.retain(|url| !self.others.contains(url));
             let hint = |url| format!("a member at {url} calls this address, but is not in --join");
-            replies.extend(unknown_peers.iter().map(hint).map(Reply::NoCluster));
+            replies.extend(unknown_peers.iter().map(hint).map(PeerReply::NoCluster));
             replies
         })
     }

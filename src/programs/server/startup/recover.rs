@@ -22,7 +22,7 @@ use kv_api::kvpb::member_change::Change;
 use kv_cmdline::{Failure, Voice, progress};
 use kv_interfaces::{Fault, RECOVER_LOSS, RESTORE_LOSS, Reason, reason};
 use kv_net::Url;
-use kv_raft::admission::{Reply, Standing};
+use kv_raft::admission::{LocalMember, PeerReply};
 use kv_raft::{InitialCluster, InitialFlags, InitialState, Node, Options, Restore};
 use kv_runtime::blocking::blocking;
 use kv_runtime::clock::{Clock, RealClock};
@@ -163,13 +163,13 @@ async fn check_other(config: &Config, tls: &Tls, url: &Url) -> Result<(), Fault>
         if Instant::now() > deadline {
             // A failed handshake or a timeout shows that some process runs there.
             let failure = member_list::failure(url, &error);
-            if let Reply::Refused(why) = failure {
+            if let PeerReply::Refused(why) = failure {
                 let advice = |why| {
                     format!("cannot recover: {why}; give this command all TLS flags of the member")
                 };
                 return Err(Fault::CannotJoin(why.map(advice)));
             }
-            if !matches!(failure, Reply::NoCluster(_)) || config.recover_strict {
+            if !matches!(failure, PeerReply::NoCluster(_)) || config.recover_strict {
                 break format!("may have data ({error})");
             }
             kv_cmdline::remark(format_args!("{url} is down. Continuing without it."));
@@ -297,16 +297,16 @@ async fn write_members(
     options.initial.state = InitialState::Existing(None);
 
     let mut expected = Vec::new();
-    let check = async |standing: Standing| {
-        let members = standing.cluster.members();
+    let check = async |local: LocalMember| {
+        let members = local.cluster.members();
         check_tls_flags(config, members.flat_map(|member| &member.peer_urls))?;
-        expected = expected_members(config, &standing);
+        expected = expected_members(config, &local);
 
         // Unlike `--join`, `--initial-cluster` may lack members.
         let asked = member_list::others(config);
-        let former = standing.cluster.members();
+        let former = local.cluster.members();
         let former =
-            former.filter(|member| config.join.is_empty() && member.id != standing.own.member_id);
+            former.filter(|member| config.join.is_empty() && member.id != local.own.member_id);
         let urls = former.flat_map(|member| &member.peer_urls);
         let mut urls = Vec::from_iter(urls.flat_map(|url| Url::parse(url)));
         urls.retain(|url| !asked.contains(url) && !config.advertise_peer.contains(url));
@@ -367,7 +367,7 @@ pub(super) fn check_tls_flags<'a>(
 ///
 /// These are the members in the data, because `--initial-cluster` is often outdated. That flag counts only if the data has no
 /// other member, as after a restore.
-fn expected_members(config: &Config, standing: &Standing) -> Vec<Member> {
+fn expected_members(config: &Config, local: &LocalMember) -> Vec<Member> {
     if !config.join.is_empty() {
         return Vec::new();
     }
@@ -378,9 +378,9 @@ fn expected_members(config: &Config, standing: &Standing) -> Vec<Member> {
         peer_urls: texts(&urls),
         ..Member::default()
     }));
-    let members = standing.cluster.members().cloned();
+    let members = local.cluster.members().cloned();
     let (own, stored): (Vec<_>, Vec<_>) =
-        members.partition(|member| member.id == standing.own.member_id);
+        members.partition(|member| member.id == local.own.member_id);
     let mut others = if stored.is_empty() {
         founders.clone()
     } else {

@@ -29,9 +29,9 @@ const SPACE_POLL: Duration = Duration::from_secs(5);
 
 /// The paths and settings that an automatic repair of this member needs. Not set with `--force-new-cluster`: a repair
 /// would restart the process with that flag, and so remove all members that have joined since.
-static MEMBER: OnceLock<Member> = OnceLock::new();
+static REPAIRABLE: OnceLock<Repairable> = OnceLock::new();
 
-struct Member {
+struct Repairable {
     files: Repair,
     directories: Directories,
 }
@@ -47,7 +47,7 @@ pub(crate) fn of(config: &Config) -> Repair {
 /// Enables automatic repair. Call it once, before anything is read from the `directories`.
 pub(crate) fn prepare(config: &Config, directories: &Directories) {
     if !config.force_new_cluster {
-        MEMBER.get_or_init(|| Member {
+        REPAIRABLE.get_or_init(|| Repairable {
             files: of(config),
             directories: directories.clone(),
         });
@@ -57,7 +57,7 @@ pub(crate) fn prepare(config: &Config, directories: &Directories) {
 /// Called when the cluster has removed this member. If a new member with the same address has replaced it, the process
 /// restarts and joins as that new member.
 pub(crate) async fn rejoin(node: &Node, port: &dyn PeerPort) {
-    let Some(member) = MEMBER.get() else {
+    let Some(member) = REPAIRABLE.get() else {
         return;
     };
     if member.files.can_rejoin(node, port).await {
@@ -72,7 +72,7 @@ pub(crate) async fn rejoin(node: &Node, port: &dyn PeerPort) {
 /// Restarts the process as the member for which a recovered cluster waits. Returns only if that fails.
 pub(crate) fn rejoin_recovered(node: &Node) {
     let now = node.clock().wall_ms();
-    if MEMBER
+    if REPAIRABLE
         .get()
         .is_some_and(|member| member.files.report_removal(now).is_ok())
     {
@@ -86,7 +86,7 @@ pub(crate) fn rejoin_recovered(node: &Node) {
 /// Restarts the process if the disk is full, or if the data is damaged or outdated. Bad data is
 /// first noted in the data directory. Returns if a restart cannot help.
 pub(crate) fn restart_after(fault: &Fault) {
-    if fault.is_full() && MEMBER.get().is_some() && !signals::has_arrived() {
+    if fault.is_full() && REPAIRABLE.get().is_some() && !signals::has_arrived() {
         // Restart after a full disk. No data is lost, but the log and the tables cannot continue after a failed
         // write.
         warn!(error = %fault, "restarting this member because its disk is full; it then waits for free space");
@@ -96,7 +96,7 @@ pub(crate) fn restart_after(fault: &Fault) {
     if !fault.is_damage() {
         return;
     }
-    let Some(member) = MEMBER.get() else {
+    let Some(member) = REPAIRABLE.get() else {
         return error!(error = %fault, "there is no repair with --force-new-cluster. {REMEDY}");
     };
     if member.directories.are_covered() {
@@ -153,7 +153,7 @@ fn replace_process(waits_for_space: bool) {
     if signals::has_arrived() {
         return warn!("not restarting, because this member has received a signal to stop");
     }
-    if MEMBER.get().is_none() {
+    if REPAIRABLE.get().is_none() {
         return warn!(
             "not restarting, because --force-new-cluster would act again; start this member again"
         );

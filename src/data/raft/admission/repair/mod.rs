@@ -16,7 +16,7 @@ use kv_storage::{disk, wal};
 use tracing::{info, warn};
 
 use crate::admission::decide::choose_history;
-use crate::admission::{self, FIND_PAUSE, Files, KnownMember, PeerPort, Standing};
+use crate::admission::{self, FIND_PAUSE, Files, KnownMember, LocalMember, PeerPort};
 use crate::identity::Identity;
 use crate::initial::{InitialFlags, InitialState};
 use crate::node::{Node, Unstarted};
@@ -79,7 +79,7 @@ pub async fn start(options: Options, environment: Environment) -> Result<Node, F
 pub async fn start_if<F: Future<Output = Result<(), Fault>>>(
     options: Options,
     environment: Environment,
-    check: impl FnOnce(Standing) -> F,
+    check: impl FnOnce(LocalMember) -> F,
 ) -> Result<Node, Fault> {
     let disk = environment.disk.clone();
     let repair = Repair::new(disk, &options.data_dir, options.wal_dir.as_deref());
@@ -93,7 +93,7 @@ pub async fn start_if<F: Future<Output = Result<(), Fault>>>(
     }
 
     let unstarted = Unstarted::open(options, environment).await?;
-    check(unstarted.opened.standing.clone()).await?;
+    check(unstarted.opened.local.clone()).await?;
     let node = unstarted.start().await?;
     if overrides_note {
         repair.clear()?;
