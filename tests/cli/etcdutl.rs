@@ -13,7 +13,7 @@ use kv_interfaces::tables;
 use kv_interfaces::tables::{Memory, Table};
 use kv_runtime::testing::transcript;
 use kv_state::machine::snapshot::Export;
-use kv_state::machine::{Command, Context, Machine, Options, command};
+use kv_state::machine::{Command, EntryContext, Machine, Options, command};
 use kv_storage::disk::RealDisk;
 use kv_storage::tables::Tables;
 use kv_storage::wal;
@@ -63,10 +63,10 @@ fn save(path: &Path, steps: &[&str]) {
         .into_iter()
         .chain(commands);
     for (index, command) in (1..).zip(commands) {
-        let context = Context {
+        let context = EntryContext {
             index,
             term: 5,
-            ..Context::default()
+            ..EntryContext::default()
         };
         let proposal = command::proposal(index, None, command, Origin::default());
         let effect = machine.apply(context, &[proposal], None).expect("no fault");

@@ -10,7 +10,7 @@ use kv_api::etcdserverpb::{
 use kv_api::kvpb::{LeaseCheckpointRequest, LeaseRecord, Membership, membership};
 use kv_etcd_files::export::Export;
 use kv_interfaces::tables::Memory;
-use kv_state::machine::{Command, Context, Machine, command};
+use kv_state::machine::{Command, EntryContext, Machine, command};
 use kv_storage::disk::is_bbolt;
 use prost::Message;
 
@@ -186,16 +186,16 @@ fn exported(commands: impl IntoIterator<Item = Command>) -> Vec<u8> {
             ..Default::default()
         }],
     };
-    let first = Context {
+    let first = EntryContext {
         index: 1,
-        ..Context::default()
+        ..EntryContext::default()
     };
     let writes = machine.skip(first, Some(&membership), 0, 0);
     view.commit(&writes);
     for (index, command) in (2..).zip(commands) {
-        let context = Context {
+        let context = EntryContext {
             index,
-            ..Context::default()
+            ..EntryContext::default()
         };
         let proposal = command::proposal(index, None, command, Default::default());
         let effect = machine.apply(context, &[proposal], None).expect("no fault");

@@ -17,7 +17,7 @@ use kv_etcd_files::directory::{EtcdDirectory, Rules};
 use kv_interfaces::Fault;
 use kv_interfaces::tables::Write;
 use kv_state::machine;
-use kv_state::machine::{Context, Machine};
+use kv_state::machine::{EntryContext, Machine};
 
 use crate::harness::etcd_files::{Fixture, ROOT, WAL, assert_refused, ctl};
 use crate::harness::files::{contents, edit};
@@ -1001,7 +1001,7 @@ fn imported_requests_get_etcds_permission_checks() {
         let proposal =
             machine::command::proposal(0, Some(header), command.clone(), Default::default());
         let effect = machine
-            .apply(Context::default(), &[proposal], None)
+            .apply(EntryContext::default(), &[proposal], None)
             .expect("no fault");
         assert_eq!(
             effect.outcomes[0].reply.is_ok(),

@@ -51,7 +51,7 @@ const READY_READS: usize = 16;
 
 /// Who makes a call: the first of these that is known.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Identity {
+pub enum FlowOwner {
     User(String),
     /// The common name of a client certificate.
     Certificate(String),
@@ -61,13 +61,13 @@ pub enum Identity {
     Local,
 }
 
-impl fmt::Display for Identity {
+impl fmt::Display for FlowOwner {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Identity::User(name) => write!(out, "user:{name}"),
-            Identity::Certificate(name) => write!(out, "cert:{name}"),
-            Identity::Address(ip) => out.write_str(ip),
-            Identity::Local => out.write_str("local"),
+            FlowOwner::User(name) => write!(out, "user:{name}"),
+            FlowOwner::Certificate(name) => write!(out, "cert:{name}"),
+            FlowOwner::Address(ip) => out.write_str(ip),
+            FlowOwner::Local => out.write_str("local"),
         }
     }
 }
@@ -109,7 +109,7 @@ fn new_id() -> u64 {
 /// All calls with one identity and one priority.
 pub struct Flow {
     id: u64,
-    identity: Identity,
+    identity: FlowOwner,
     priority: Priority,
     budget: &'static Budget,
     held: Held,
@@ -117,15 +117,19 @@ pub struct Flow {
 }
 
 /// The flows that are in use.
-struct Flows(Mutex<BTreeMap<(Identity, Priority), Weak<Flow>>>);
+struct Flows(Mutex<BTreeMap<(FlowOwner, Priority), Weak<Flow>>>);
 
 impl Flow {
     /// Returns the flow of `identity` and `priority`, and creates it if no account uses it.
-    pub(crate) fn of(identity: Identity, priority: Priority, budget: &'static Budget) -> Arc<Flow> {
+    pub(crate) fn of(
+        identity: FlowOwner,
+        priority: Priority,
+        budget: &'static Budget,
+    ) -> Arc<Flow> {
         let mut flows = budget.flows.0.lock();
         let known = flows.entry((identity.clone(), priority)).or_default();
         known.upgrade().unwrap_or_else(|| {
-            let is_address = matches!(identity, Identity::Address(_));
+            let is_address = matches!(identity, FlowOwner::Address(_));
             let flow = Arc::new(Flow {
                 id: new_id(),
                 metrics: ClientMetrics::of(&identity.to_string(), is_address, priority.name()),
@@ -144,7 +148,7 @@ impl Flow {
         self.id
     }
 
-    pub fn identity(&self) -> &Identity {
+    pub fn identity(&self) -> &FlowOwner {
         &self.identity
     }
 
@@ -194,7 +198,7 @@ pub struct Account {
 impl Default for Account {
     /// Returns an account for the work of the process itself.
     fn default() -> Account {
-        let flow = Flow::of(Identity::Local, Priority::High, &BUDGET);
+        let flow = Flow::of(FlowOwner::Local, Priority::High, &BUDGET);
         Account::new(flow, Arc::default())
     }
 }
@@ -231,7 +235,7 @@ mod tests {
     #[test]
     fn a_flow_is_shared_by_its_connections_and_ends_with_the_last() {
         let budget = budget(1 << 20);
-        let flow = |priority| Flow::of(Identity::User("alice".into()), priority, budget);
+        let flow = |priority| Flow::of(FlowOwner::User("alice".into()), priority, budget);
         let flows = [Priority::Low, Priority::Low, Priority::High].map(flow);
         assert!(Arc::ptr_eq(&flows[0], &flows[1]) && !Arc::ptr_eq(&flows[0], &flows[2]));
         drop(flows);

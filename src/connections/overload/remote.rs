@@ -12,14 +12,14 @@ use parking_lot::Mutex;
 use tracing::warn;
 
 use crate::connections::Slot;
-use crate::{Account, BUDGET, Flow, Identity, Kind, Priority, Progress};
+use crate::{Account, BUDGET, Flow, FlowOwner, Kind, Priority, Progress};
 
 /// A connection keeps this many idle accounts, so that the fair queues remember what a user has spent between its calls.
 const IDLE_ACCOUNTS: usize = 64;
 
 /// The accounts of a connection. That of a proxy lasts, and carries the calls of ever new users.
 struct Accounts {
-    by_flow: BTreeMap<(Identity, Priority), Arc<Account>>,
+    by_flow: BTreeMap<(FlowOwner, Priority), Arc<Account>>,
     /// The number of accounts that were in use at the last sweep. The next sweep waits until there are twice as many.
     kept: usize,
 }
@@ -77,8 +77,8 @@ impl Remote {
             .parse()
             .map(|socket: SocketAddr| socket.ip().to_canonical().to_string());
         let identity = match common_name.clone().filter(|name| !name.is_empty()) {
-            Some(name) => Identity::Certificate(name),
-            None => Identity::Address(ip.clone().unwrap_or_else(|_| address.clone())),
+            Some(name) => FlowOwner::Certificate(name),
+            None => FlowOwner::Address(ip.clone().unwrap_or_else(|_| address.clone())),
         };
 
         let key = (identity.clone(), Priority::Normal);
@@ -112,7 +112,7 @@ impl Remote {
     pub fn enter(&self, user: &str, priority: Priority) -> Arc<Account> {
         let last = self.account();
         let is_same = match last.flow().identity() {
-            Identity::User(name) => name == user,
+            FlowOwner::User(name) => name == user,
             _ => user.is_empty(),
         };
         if is_same && last.flow().priority() == priority {
@@ -121,7 +121,7 @@ impl Remote {
 
         let identity = match user {
             "" => self.anonymous.flow().identity().clone(),
-            name => Identity::User(name.into()),
+            name => FlowOwner::User(name.into()),
         };
 
         let mut accounts = self.accounts.lock();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::Remote;
-use crate::{Account, Budget, Charge, Flow, Identity, Kind, Priority};
+use crate::{Account, Budget, Charge, Flow, FlowOwner, Kind, Priority};
 
 /// Returns a separate budget with this capacity. Its limit is a quarter more.
 pub fn budget(capacity: usize) -> &'static Budget {
@@ -12,7 +12,7 @@ pub fn budget(capacity: usize) -> &'static Budget {
 
 /// Returns the account of a new connection of `user`.
 pub fn account(budget: &'static Budget, user: &str, priority: Priority) -> Arc<Account> {
-    let flow = Flow::of(Identity::User(user.into()), priority, budget);
+    let flow = Flow::of(FlowOwner::User(user.into()), priority, budget);
     Arc::new(Account::new(flow, Arc::default()))
 }
 

@@ -18,7 +18,7 @@ use kv_interfaces::{Fault, reason};
 use kv_state::auth::{Access, EVERY_REVISION, Who};
 use kv_state::lease::LeaseId;
 use kv_state::machine::command::Class;
-use kv_state::machine::{Command, Context, Machine, command};
+use kv_state::machine::{Command, EntryContext, Machine, command};
 
 use super::directory::EtcdDirectory;
 
@@ -171,9 +171,9 @@ impl Trial<'_> {
 
     /// Applies the proposal to the state machine without keys, and returns the error if that rejects it.
     fn apply(&mut self, proposal: &Proposal) -> Result<Option<Error>> {
-        let context = Context {
+        let context = EntryContext {
             index: self.machine.applied().map_or(1, |last| last.index + 1),
-            ..Context::default()
+            ..EntryContext::default()
         };
         let mut effect = (self.machine).apply(context, std::slice::from_ref(proposal), None)?;
         Ok(effect

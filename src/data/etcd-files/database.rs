@@ -16,7 +16,7 @@ use kv_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use kv_api::kvpb::{AuthRecord, LeaseRecord, Origin, UserRecord};
 use kv_api::mvccpb::KeyValue;
 use kv_api::release::CLUSTER_VERSION;
-use kv_interfaces::tables::{Batch, Budget, Memory, Pair, Result, Table, View};
+use kv_interfaces::tables::{Batch, Memory, Pair, Result, ScanLimit, Table, View};
 use kv_interfaces::{Fault, reason};
 use kv_state::cluster::Cluster;
 use kv_state::lease::Lessor;
@@ -498,7 +498,7 @@ impl View for SequentialView<'_> {
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
-        mut budget: Budget,
+        mut budget: ScanLimit,
     ) -> Result<Vec<Pair>> {
         if table != Table::Revisions {
             return self.small.scan_page(table, from, to, budget);

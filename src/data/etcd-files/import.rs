@@ -9,7 +9,7 @@ use kv_interfaces::tables::{Batch, Result};
 use kv_interfaces::{Fault, Reason, disk_space, reason};
 use kv_raft::Identity;
 use kv_runtime::telemetry;
-use kv_state::machine::{Context, founding};
+use kv_state::machine::{EntryContext, founding};
 use kv_storage::disk;
 use kv_storage::disk::{Disk, RealDisk};
 use kv_storage::wal::Position;
@@ -264,10 +264,10 @@ fn last_records(directory: &EtcdDirectory, contents: &Contents) -> Batch {
         cluster.set_attributes(&mut batch, member.id, &member.name, &member.client_urls);
     }
 
-    let context = Context {
+    let context = EntryContext {
         index: directory.applied.index,
         term: directory.applied.term,
-        ..Context::default()
+        ..EntryContext::default()
     };
     founding::continue_etcd(
         &mut cluster,

@@ -8,7 +8,7 @@
 //! use kv_api::etcdserverpb::PutRequest;
 //! use kv_api::kvpb::Origin;
 //! use kv_interfaces::tables::Memory;
-//! use kv_state::machine::{Command, Context, Machine, Options, command};
+//! use kv_state::machine::{Command, EntryContext, Machine, Options, command};
 //!
 //! let tables = Memory::default();
 //! let options = Options::default();
@@ -17,7 +17,7 @@
 //! let put = PutRequest { key: "color".into(), value: "blue".into(), ..Default::default() };
 //! let entry = [command::proposal(1, None, Command::Put(put), Origin::default())];
 //! let values = machine.values(&entry).map(|values| values.load(&tables));
-//! let effect = machine.apply(Context { index: 1, term: 1, ..Default::default() }, &entry, values)?;
+//! let effect = machine.apply(EntryContext { index: 1, term: 1, ..Default::default() }, &entry, values)?;
 //! assert_eq!(effect.outcomes[0].revision, 2);
 //! assert_eq!(effect.outcomes[0].events[0].kv.value, "blue");
 //!

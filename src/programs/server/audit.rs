@@ -29,11 +29,11 @@ const DENIALS_PER_MINUTE: u64 = 60;
 const TEXT_BYTES: usize = 512;
 
 /// The start of the current minute, the denials that were logged in it, and those left out since the last line.
-type Budget = Mutex<(Option<Instant>, u64, u64)>;
+type DenialCount = Mutex<(Option<Instant>, u64, u64)>;
 
 /// Failed logins have their own budget, so that a client without a permission cannot hide guesses of passwords.
-static FAILED_LOGINS: Budget = Mutex::new((None, 0, 0));
-static OTHER_DENIALS: Budget = Mutex::new((None, 0, 0));
+static FAILED_LOGINS: DenialCount = Mutex::new((None, 0, 0));
+static OTHER_DENIALS: DenialCount = Mutex::new((None, 0, 0));
 
 /// The line for one request. It is written when it is dropped, because a cancelled change may still be applied.
 pub(crate) struct Entry {
@@ -66,7 +66,7 @@ impl Entry {
         self.log_denial(&FAILED_LOGINS, result);
     }
 
-    fn log_denial(mut self, budget: &Budget, result: &str) {
+    fn log_denial(mut self, budget: &DenialCount, result: &str) {
         self.result = None;
         if let Some(suppressed) = admit_denial(budget) {
             warn!("" = ?self.fields, result, suppressed, "denied a request");
@@ -83,7 +83,7 @@ impl Drop for Entry {
 }
 
 /// Counts a denial. If it may be logged, returns the number of denials that were left out before it.
-fn admit_denial(budget: &Budget) -> Option<u64> {
+fn admit_denial(budget: &DenialCount) -> Option<u64> {
     let (start, logged, suppressed) = &mut *budget.lock();
     if start.is_none_or(|start| start.elapsed() >= Duration::from_secs(60)) {
         *start = Some(Instant::now());

@@ -29,7 +29,7 @@ use kv_runtime::clock::Clock;
 use kv_runtime::telemetry::raw;
 use kv_runtime::threads::run_on;
 use kv_state::cluster::Cluster;
-use kv_state::machine::{Command, Context, Machine, Unfilled};
+use kv_state::machine::{Command, EntryContext, Machine, Unfilled};
 use kv_state::mvcc::Values;
 use kv_storage::tables::Tables;
 use kv_text as text;
@@ -294,7 +294,7 @@ impl Applier {
             return Ok(Some(Pause::Full));
         }
 
-        let context = Context {
+        let context = EntryContext {
             index: entry.log_id.index(),
             term: entry::term(&entry.log_id),
             now: self.clock.uptime(),
@@ -349,7 +349,7 @@ impl Applier {
     fn apply_batch(
         &self,
         machine: &mut Machine,
-        context: Context,
+        context: EntryContext,
         batch: &ProposalBatch,
         values: Option<Values>,
         results: &mut RunResults,

@@ -392,7 +392,7 @@ mod tests {
     use kv_api::kvpb::internal_raft_request::Command;
     use kv_api::txn::MAX_DEPTH;
     use kv_interfaces::tables::Memory;
-    use kv_state::machine::{Context, Machine, Options, Reply};
+    use kv_state::machine::{EntryContext, Machine, Options, Reply};
     use kv_state::mvcc::txn;
 
     use super::*;
@@ -489,7 +489,7 @@ mod tests {
             let proposals = read.payload.batch.expect("a batch").proposals().to_vec();
             let tables = Memory::default();
             let mut machine = Machine::restore(&tables, &Options::default()).expect("no tables");
-            let context = Context {
+            let context = EntryContext {
                 index: 1,
                 term: 1,
                 ..Default::default()

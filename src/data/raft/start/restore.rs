@@ -17,7 +17,7 @@ use kv_interfaces::tables::Batch;
 use kv_interfaces::{Fault, LocalCause, Reason, reason};
 use kv_state::cluster;
 use kv_state::machine::snapshot::{ReadError, Status};
-use kv_state::machine::{Context, founding};
+use kv_state::machine::{EntryContext, founding};
 use kv_storage::disk::RealDisk;
 use kv_storage::tables::Tables;
 use kv_storage::wal;
@@ -212,10 +212,10 @@ impl Planned {
             return Err(Fault::damaged("snapshot", "the file changed during the restore").into());
         }
 
-        let context = Context {
+        let context = EntryContext {
             index: start.index,
             term: start.term,
-            ..Context::default()
+            ..EntryContext::default()
         };
         let membership = self.membership()?;
         let record = entry::membership_record(&membership);

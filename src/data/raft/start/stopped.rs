@@ -6,9 +6,9 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kv_interfaces::tables::{Batch, Budget, Memory, Pair, Table, View};
+use kv_interfaces::tables::{Batch, Memory, Pair, ScanLimit, Table, View};
 use kv_interfaces::{Fault, tables};
-use kv_state::machine::{Command, Context, Machine, command};
+use kv_state::machine::{Command, EntryContext, Machine, command};
 use kv_storage::disk::{self, DirLock, ReadOnlyDisk};
 use kv_storage::tables::{Stored, check_format, successor};
 use kv_storage::wal;
@@ -181,10 +181,10 @@ pub fn apply_entry(
 ) -> Result<Batch, Fault> {
     let entry = entry::decode(record).map_err(|error| Fault::damaged("the log", error.to_string()));
     let payload = entry?.payload;
-    let context = Context {
+    let context = EntryContext {
         index: record.index,
         term: record.term,
-        ..Context::default()
+        ..EntryContext::default()
     };
 
     let Some(batch) = &payload.batch else {
@@ -223,7 +223,7 @@ impl View for Overlay {
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
-        mut budget: Budget,
+        mut budget: ScanLimit,
     ) -> tables::Result<Vec<Pair>> {
         debug_assert_eq!(table, Table::Revisions);
         let mut pairs = self.stored.scan_page(table, from, to, budget)?;

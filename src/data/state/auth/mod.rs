@@ -35,7 +35,7 @@ pub use rights::Access;
 use rights::{Rights, RightsCache};
 use tokens::Tokens;
 pub use users::Secret;
-pub use who::{Caller, EVERY_REVISION, Identity, Who};
+pub use who::{AuthInfo, Caller, EVERY_REVISION, Who};
 
 /// The name of the role with all permissions, and of the user that must have it while authentication is on.
 pub(crate) const ROOT: &str = "root";

@@ -7,7 +7,7 @@ use kv_api::authpb::permission::Type;
 use kv_api::error::ApiError;
 use kv_api::{KeyRange, KeyRanges};
 
-use super::{Auth, EVERY_REVISION, Identity, ROOT, User, Who};
+use super::{Auth, AuthInfo, EVERY_REVISION, ROOT, User, Who};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
@@ -27,7 +27,7 @@ pub(crate) type RightsCache = HashMap<Vec<String>, Arc<Rights>>;
 
 impl Auth {
     /// Returns the user whose permissions must be checked, or `None` if the caller has all permissions.
-    fn named<'a>(&self, who: &'a Who) -> Result<Option<&'a Identity>, ApiError> {
+    fn named<'a>(&self, who: &'a Who) -> Result<Option<&'a AuthInfo>, ApiError> {
         let user = match who {
             _ if !self.enabled => return Ok(None),
             Who::Member => return Ok(None),

@@ -308,7 +308,7 @@ fn the_kind_of_caller_decides_the_error() {
     bench.run_all(&["allow r readwrite k", "password u bmV3", "role later"]);
     let now = bench.auth.revision();
     let signed = |name: &str, revision| {
-        Who::User(Identity {
+        Who::User(AuthInfo {
             name: name.into(),
             revision,
             signed: true,

@@ -8,14 +8,14 @@ pub enum Who {
     /// An anonymous client.
     #[default]
     Anonymous,
-    User(Identity),
+    User(AuthInfo),
     /// A member of the cluster itself. It has all permissions.
     Member,
 }
 
 /// An authenticated user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Identity {
+pub struct AuthInfo {
     pub name: String,
     /// The auth revision at which the user was authenticated. A later password change invalidates the identity.
     pub revision: u64,
@@ -29,7 +29,7 @@ pub const EVERY_REVISION: u64 = u64::MAX;
 impl Who {
     /// Creates the identity of a user. A name from a certificate may be empty, and such a user has no permissions.
     pub fn user(name: impl Into<String>, revision: u64) -> Who {
-        Who::User(Identity {
+        Who::User(AuthInfo {
             name: name.into(),
             revision,
             signed: false,

@@ -10,7 +10,7 @@ use kv_interfaces::{Fault, reason, tables};
 
 use super::drift::StateHash;
 use super::snapshot::Status;
-use super::{APPLIED, Context, MEMBERSHIP};
+use super::{APPLIED, EntryContext, MEMBERSHIP};
 use crate::cluster::Cluster;
 use crate::mvcc::index::REVISION_LIMIT;
 use crate::mvcc::{Store, compact};
@@ -54,7 +54,7 @@ pub fn forget_cluster(records: &mut Batch) {
 pub fn found(
     view: &dyn View,
     snapshot: &Status,
-    context: Context,
+    context: EntryContext,
     membership: &Membership,
     skipped: u64,
 ) -> tables::Result<Batch> {
@@ -86,7 +86,7 @@ pub fn continue_etcd(
     cluster: &mut Cluster,
     batch: &mut Batch,
     status: &Status,
-    context: Context,
+    context: EntryContext,
     membership: &Membership,
 ) {
     super::set_membership(cluster, batch, context, membership);

@@ -82,7 +82,7 @@ pub struct Options {
 
 /// The position of an entry in the log, and the local state of the member that applies it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Context {
+pub struct EntryContext {
     pub index: u64,
     pub term: u64,
     /// This member's clock, used only for lease deadlines.
@@ -199,7 +199,7 @@ impl Machine {
     /// If a value is damaged, this fails before anything changes. After any fault, this member has to stop.
     pub fn apply(
         &mut self,
-        context: Context,
+        context: EntryContext,
         proposals: &[Proposal],
         mut values: Option<Values>,
     ) -> Result<Effect, Fault> {
@@ -232,7 +232,7 @@ impl Machine {
     /// can also raise the store to a `revision`.
     pub fn skip(
         &mut self,
-        context: Context,
+        context: EntryContext,
         membership: Option<&Membership>,
         incarnation: u64,
         revision: i64,
@@ -285,14 +285,14 @@ impl Machine {
         Arc::make_mut(&mut self.cluster)
     }
 
-    fn step(&self, context: Context) {
+    fn step(&self, context: EntryContext) {
         if let Some(last) = self.applied {
             assert_eq!(context.index, last.index + 1, "gap in the log");
             assert!(context.term >= last.term, "terms only grow");
         }
     }
 
-    fn seal(&mut self, writes: Batch, context: Context) -> Batch {
+    fn seal(&mut self, writes: Batch, context: EntryContext) -> Batch {
         self.applied = Some(log_id(context));
         self.small.apply(&writes);
         if self.cluster.is_imported() {
@@ -304,7 +304,7 @@ impl Machine {
 
     /// Updates the state hash and appends the applied index, in a cluster that was imported from etcd. Its members were
     /// imported at different entries, so their hash starts at the first entry that kv wrote.
-    fn seal_imported(&mut self, mut writes: Batch, context: Context) -> Batch {
+    fn seal_imported(&mut self, mut writes: Batch, context: EntryContext) -> Batch {
         if self.cluster.incarnation() == 0 {
             self.hash = StateHash::of_keys(self.store.revision(), self.store.live_keys());
         } else {
@@ -329,7 +329,7 @@ impl Machine {
     fn apply_one(
         &mut self,
         batch: &mut Batch,
-        context: Context,
+        context: EntryContext,
         proposal: &Proposal,
         values: Option<&Values>,
     ) -> Result<Outcome, Fault> {
@@ -416,7 +416,7 @@ impl Machine {
     fn dispatch(
         &mut self,
         batch: &mut Batch,
-        context: Context,
+        context: EntryContext,
         who: &Who,
         command: &Command,
         proposal: &Proposal,
@@ -619,7 +619,7 @@ impl Machine {
 fn set_membership(
     cluster: &mut Cluster,
     batch: &mut Batch,
-    context: Context,
+    context: EntryContext,
     membership: &Membership,
 ) -> MembershipRecord {
     cluster.set_membership(batch, membership);
@@ -632,7 +632,7 @@ fn set_membership(
 }
 
 /// Adds the writes of an entry to the state hash. Then appends the record with the applied index and that hash.
-fn seal(hash: &mut StateHash, mut writes: Batch, context: Context) -> Batch {
+fn seal(hash: &mut StateHash, mut writes: Batch, context: EntryContext) -> Batch {
     hash.number(context.index);
     hash.batch(&writes);
     write_mark(&mut writes, log_id(context), *hash);
@@ -645,7 +645,7 @@ fn write_mark(batch: &mut Batch, applied: LogId, hash: StateHash) {
     batch.put(Table::Meta, Bytes::from_static(APPLIED), mark);
 }
 
-fn log_id(context: Context) -> LogId {
+fn log_id(context: EntryContext) -> LogId {
     LogId {
         term: context.term,
         index: context.index,

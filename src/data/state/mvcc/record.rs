@@ -14,7 +14,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
-use kv_interfaces::tables::{Budget, Pair, Records, Table, View};
+use kv_interfaces::tables::{Pair, Records, ScanLimit, Table, View};
 use kv_interfaces::{Fault, tables};
 use prost::Message;
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
@@ -425,7 +425,7 @@ impl Pages {
             return Ok(None);
         };
 
-        let budget = Budget {
+        let budget = ScanLimit {
             pairs: self.limit,
             bytes: PAGE_BYTES,
         };

@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use kv_interfaces::Fault;
-use kv_interfaces::tables::{Budget, Pair, Records, Result, Table, View};
+use kv_interfaces::tables::{Pair, Records, Result, ScanLimit, Table, View};
 
 use super::Options;
 use super::format::{self, FORMAT, check_format};
@@ -83,7 +83,7 @@ impl View for Stored {
     }
 
     fn unverified_record(&self, from: &[u8]) -> Result<Option<Pair>> {
-        let one = Budget { pairs: 1, bytes: 1 };
+        let one = ScanLimit { pairs: 1, bytes: 1 };
         let found = self.history.scan(from, None, one, |_, block, entry| {
             Ok(block.slice(entry.value.clone()))
         });
@@ -100,7 +100,7 @@ impl View for Stored {
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
-        budget: Budget,
+        budget: ScanLimit,
     ) -> Result<Vec<Pair>> {
         if table == Table::Revisions {
             return self.history.scan(from, to, budget, Segment::value);

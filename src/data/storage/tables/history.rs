@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_interfaces::Fault;
-use kv_interfaces::tables::{Budget, Pair, Result};
+use kv_interfaces::tables::{Pair, Result, ScanLimit};
 
 use super::segment::{Block, Entry, KEY_BYTES, Key, Segment};
 
@@ -89,7 +89,7 @@ impl History {
         &self,
         from: &[u8],
         to: Option<&[u8]>,
-        mut budget: Budget,
+        mut budget: ScanLimit,
         value: fn(&Segment, &Bytes, &Entry) -> Result<Bytes>,
     ) -> Result<Vec<Pair>> {
         // A start after a checkpoint must not read the newest block, which may be damaged.

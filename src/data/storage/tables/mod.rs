@@ -23,7 +23,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_interfaces::tables::{Batch, Budget, Pair, Records, Result, Table, View};
+use kv_interfaces::tables::{Batch, Pair, Records, Result, ScanLimit, Table, View};
 use kv_interfaces::{Fault, disk_space};
 use kv_metrics as metrics;
 use kv_runtime::{Worker, process_memory};
@@ -456,7 +456,7 @@ impl View for Tables {
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
-        mut budget: Budget,
+        mut budget: ScanLimit,
     ) -> Result<Vec<Pair>> {
         let mut found = Vec::new();
         let mut next = Some(Bytes::copy_from_slice(from));
@@ -475,7 +475,7 @@ impl View for Tables {
 
             // Read additional pairs from the files, because each buffered deletion can hide one of them.
             let hidden = buffered.iter().filter(|(_, value)| value.is_none()).count();
-            let wanted = Budget {
+            let wanted = ScanLimit {
                 pairs: budget.pairs.saturating_add(hidden),
                 ..budget
             };
@@ -647,7 +647,12 @@ impl Shared {
 
 /// Appends two sorted lists to `merged`, as far as `budget` allows. For equal keys `buffered` wins, and its `None` hides
 /// the key.
-fn overlay(buffered: Vec<Change>, stored: Vec<Pair>, budget: &mut Budget, merged: &mut Vec<Pair>) {
+fn overlay(
+    buffered: Vec<Change>,
+    stored: Vec<Pair>,
+    budget: &mut ScanLimit,
+    merged: &mut Vec<Pair>,
+) {
     merged.reserve(budget.pairs.min(buffered.len() + stored.len()));
     let mut buffered = buffered.into_iter().peekable();
     let mut stored = stored.into_iter().peekable();

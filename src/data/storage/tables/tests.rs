@@ -190,7 +190,7 @@ fn reads_return_what_a_map_returns() {
                 vec![random.u8(..22), 7],
             );
             for (table, from, to) in [revisions, leases] {
-                let budget = Budget {
+                let budget = ScanLimit {
                     pairs: random.usize(..200),
                     bytes: random.usize(..30_000),
                 };

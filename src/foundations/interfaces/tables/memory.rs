@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use super::{Batch, Budget, Pair, Result, Table, View, Write};
+use super::{Batch, Pair, Result, ScanLimit, Table, View, Write};
 
 #[derive(Default)]
 pub struct Memory {
@@ -35,7 +35,7 @@ impl View for Memory {
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
-        budget: Budget,
+        budget: ScanLimit,
     ) -> Result<Vec<Pair>> {
         let tables = self.tables.read();
         let pairs = tables[table.index()].range(Bytes::copy_from_slice(from)..);

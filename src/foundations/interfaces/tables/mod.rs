@@ -59,13 +59,13 @@ impl Table {
 
 /// Limits for a scan. The scan ends with the pair that reaches either limit.
 #[derive(Clone, Copy, Debug)]
-pub struct Budget {
+pub struct ScanLimit {
     pub pairs: usize,
     /// The limit on the total length of the returned keys and values, in bytes.
     pub bytes: usize,
 }
 
-impl Budget {
+impl ScanLimit {
     pub fn is_spent(self) -> bool {
         self.pairs == 0 || self.bytes == 0
     }
@@ -114,7 +114,7 @@ pub trait View {
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
-        budget: Budget,
+        budget: ScanLimit,
     ) -> Result<Vec<Pair>>;
 
     /// Returns a function that is faster than [`View::get`] for neighbouring records. It may miss a later deletion.
@@ -138,7 +138,7 @@ pub trait View {
         to: Option<&[u8]>,
         limit: usize,
     ) -> Result<Vec<Pair>> {
-        let budget = Budget {
+        let budget = ScanLimit {
             pairs: limit,
             bytes: usize::MAX,
         };
@@ -148,7 +148,7 @@ pub trait View {
 
 /// Iterates over a table that may be large, one page at a time. Ends after the first error.
 pub fn pages(view: &dyn View, table: Table) -> impl Iterator<Item = Result<Vec<Pair>>> {
-    const PAGE: Budget = Budget {
+    const PAGE: ScanLimit = ScanLimit {
         pairs: 1024,
         bytes: 1 << 20,
     };

@@ -35,7 +35,7 @@ use kv_api::stream_methods;
 use kv_net::rpc::head::{needs_leader, until};
 use kv_net::rpc::message::decode;
 use kv_net::rpc::{Encoding, Method, head, message};
-use kv_net::{Remote, RequestBody};
+use kv_net::{BoxError, Remote, RequestBody};
 use kv_overload::{Charge, Kind, SMALL_BYTES, call_bytes, convert};
 use kv_state::machine::follow;
 use kv_state::mvcc::txn;
@@ -49,9 +49,6 @@ use crate::audit;
 use crate::grpc::call_metrics::CallMetrics;
 
 type Result<T, E = Status> = std::result::Result<T, E>;
-
-/// An error that occurred while reading a request body.
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A name that is parsed already makes the lookup cheap, which every unary call pays for.
 const PROBE: HeaderName = HeaderName::from_static(head::PROBE);

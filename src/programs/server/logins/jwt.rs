@@ -15,7 +15,7 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use kv_api::error::{Error, Unlisted};
 use kv_interfaces::Reason;
 use kv_overload::{Account, convert};
-use kv_state::auth::{Identity, Who};
+use kv_state::auth::{AuthInfo, Who};
 use kv_text::go;
 use parking_lot::Mutex;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -183,7 +183,7 @@ impl Jwt {
         }
 
         let begun = claims.has_begun(now);
-        let who = Who::User(Identity {
+        let who = Who::User(AuthInfo {
             name: claims.username,
             revision: claims.revision as u64,
             signed: true,
@@ -210,7 +210,7 @@ mod tests {
     }
 
     fn signed(name: &str, revision: u64) -> Option<Who> {
-        Some(Who::User(Identity {
+        Some(Who::User(AuthInfo {
             name: name.into(),
             revision,
             signed: true,

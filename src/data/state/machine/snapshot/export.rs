@@ -12,7 +12,7 @@ use kv_api::error::{Error, Unlisted};
 use kv_api::kvpb::{LeaseRecord, SnapshotHeader};
 use kv_api::snapshot::BLOCK_BYTES;
 use kv_interfaces::Fault;
-use kv_interfaces::tables::{Budget, Pair, Table, View};
+use kv_interfaces::tables::{Pair, ScanLimit, Table, View};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
@@ -25,7 +25,7 @@ use crate::mvcc::{Pin, Revision, record};
 use crate::{lease, v2};
 
 /// The maximum number of key-value pairs and bytes that one step of a snapshot export reads.
-const STEP: Budget = Budget {
+const STEP: ScanLimit = ScanLimit {
     pairs: 4096,
     bytes: STEP_BYTES,
 };

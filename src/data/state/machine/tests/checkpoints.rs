@@ -10,7 +10,7 @@ use kv_api::kvpb::Origin;
 use kv_interfaces::tables::{Batch, Memory, Pair, Table, View};
 
 use crate::lease::LeaseId;
-use crate::machine::{Command, Context, Machine, Options, command};
+use crate::machine::{Command, EntryContext, Machine, Options, command};
 use crate::mvcc::{Checkpoint, Loaded, Progress};
 
 const LEASES: i64 = 6;
@@ -160,10 +160,10 @@ impl Run {
     }
 
     fn apply(&mut self, command: Command) {
-        let context = Context {
+        let context = EntryContext {
             index: self.machine.applied().map_or(0, |last| last.index) + 1,
             term: 1,
-            ..Context::default()
+            ..EntryContext::default()
         };
         let proposal = command::proposal(1, None, command, Origin::default());
         let effect = self.machine.apply(context, &[proposal], None);

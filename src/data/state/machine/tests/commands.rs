@@ -25,7 +25,7 @@ use kv_api::kvpb::{
 };
 use kv_api::snapshot::BLOCK_BYTES;
 use kv_interfaces::Uptime;
-use kv_interfaces::tables::{Batch, Budget, Memory, Pair, Table, View};
+use kv_interfaces::tables::{Batch, Memory, Pair, ScanLimit, Table, View};
 use kv_runtime::testing::transcript;
 
 use crate::auth::Who;
@@ -33,7 +33,7 @@ use crate::cluster::Cluster;
 use crate::lease::{LeaseId, Renewal};
 use crate::machine::command::Quota;
 use crate::machine::{
-    Command, Context, Effect, Machine, Options, Outcome, Reply, command, founding, snapshot,
+    Command, Effect, EntryContext, Machine, Options, Outcome, Reply, command, founding, snapshot,
 };
 use crate::mvcc::{Event, EventType, Progress};
 use crate::testing::read_ranges;
@@ -79,9 +79,9 @@ impl Member {
         }
     }
 
-    fn context(&mut self) -> Context {
+    fn context(&mut self) -> EntryContext {
         self.index += 1;
-        Context {
+        EntryContext {
             index: self.index,
             term: 1,
             now: self.now,
@@ -153,10 +153,10 @@ impl Member {
             engine.commit(&records);
             Ok(())
         });
-        let context = Context {
+        let context = EntryContext {
             index: 1,
             term: 1,
-            ..Context::default()
+            ..EntryContext::default()
         };
         let status = status.expect("a sound snapshot");
         let last = founding::found(&engine, &status, context, members, skipped);
@@ -1103,7 +1103,7 @@ impl View for WithoutTree<'_> {
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
-        budget: Budget,
+        budget: ScanLimit,
     ) -> kv_interfaces::tables::Result<Vec<Pair>> {
         assert_ne!(table, Table::V2, "this takes as long as there are keys");
         self.0.scan_page(table, from, to, budget)
@@ -1175,7 +1175,7 @@ fn restore_rejects_a_snapshot_with_missing_keys() {
     let engine = import(&bytes);
     let status = snapshot::status(&mut &bytes[..]).expect("its checksums are right");
     let members = Membership::default();
-    let founded = founding::found(&engine, &status, Context::default(), &members, 0);
+    let founded = founding::found(&engine, &status, EntryContext::default(), &members, 0);
     let reason = founded.expect_err("a key is missing").to_string();
     assert_eq!(reason, "damaged data in snapshot: found 2 keys, expected 3");
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kv_api::etcdserverpb::PutRequest;
 use kv_api::kvpb::Origin;
 use kv_interfaces::tables;
-use kv_interfaces::tables::{Batch, Budget, Memory, Pair, Table};
+use kv_interfaces::tables::{Batch, Memory, Pair, ScanLimit, Table};
 use prost::Message;
 
 use super::*;
@@ -417,7 +417,7 @@ impl View for Counted<'_> {
         _table: Table,
         _from: &[u8],
         _to: Option<&[u8]>,
-        _budget: Budget,
+        _budget: ScanLimit,
     ) -> tables::Result<Vec<Pair>> {
         unreachable!("values are read one by one")
     }

@@ -23,7 +23,7 @@ use kv_api::method::Shape;
 use kv_net::rpc::paths::Route;
 use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::{Encoding, message, paths};
-use kv_net::{Remote, RequestBody};
+use kv_net::{BoxError, Remote, RequestBody};
 use kv_overload::{Account, Kind, convert};
 use tonic::{Code, Status};
 
@@ -36,7 +36,6 @@ use crate::member::Member;
 
 /// A request body, from HTTP or from a WebSocket.
 pub(crate) type Input = UnsyncBoxBody<Bytes, BoxError>;
-pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Requests and v2 responses with this many bytes or more are converted on a blocking thread.
 pub(crate) const LARGE_BYTES: usize = 128 << 10;
