@@ -13,7 +13,8 @@ use kv_runtime::signals::ShutdownCause;
 use tracing::{info, warn};
 
 use super::peer_port::RealPeerPort;
-use super::{log_removal, repair};
+use super::process::log_removal;
+use super::{End, repair};
 use crate::member::Member;
 use crate::member_list::{fetch_cluster_info, texts};
 
@@ -23,9 +24,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// How long an unknown peer is asked after its last call. While a cluster has this member's address, it calls in each round.
 const UNKNOWN_PEER_LIFETIME: Duration = Duration::from_secs(30);
-
-/// How a member ends.
-type End = Result<ShutdownCause, Fault>;
 
 /// The peer URLs of each other cluster, and whether it has a leader.
 type Report = BTreeSet<(String, bool)>;
@@ -123,11 +121,11 @@ pub(super) async fn check(member: &Member) -> ControlFlow<End, Report> {
             Verdict::Run => {}
             Verdict::Report => drop(report.insert((other.peer_urls(), other.has_leader))),
             Verdict::Exit(proof) if proof == Proof::Awaited || local.has_others() => {
-                return Break(Ok(leave(member, &other, proof)));
+                return Break(End::Exit(leave(member, &other, proof)));
             }
             Verdict::Exit(proof) => {
                 let fault = local.second_cluster(&other, source, proof);
-                return Break(Err(stop(member, fault, source)));
+                return Break(End::Fault(stop(member, fault, source)));
             }
         }
     }

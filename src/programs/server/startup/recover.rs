@@ -34,7 +34,10 @@ use kv_text::{format_duration, quote_for_shell};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use super::{environment, greeting, import, own_command, raft_options, repair, wait_for_directory};
+use super::data_dir::{is_blank, wait_for_directory};
+use super::identity::own_command;
+use super::options::{environment, raft_options};
+use super::{greeting, import, repair};
 use crate::config::Config;
 use crate::member_list::{self, texts};
 use crate::tls::Tls;
@@ -296,24 +299,22 @@ async fn write_members(
     options.rules.max_learners = usize::MAX;
     options.initial.state = InitialState::Existing(None);
 
-    let mut expected = Vec::new();
-    let check = async |local: LocalMember| {
-        let members = local.cluster.members();
-        check_tls_flags(config, members.flat_map(|member| &member.peer_urls))?;
-        expected = expected_members(config, &local);
+    let data = kv_raft::repair::open(options, environment(tls)).await?;
+    let local = data.local_member();
+    let members = local.cluster.members();
+    check_tls_flags(config, members.flat_map(|member| &member.peer_urls))?;
+    let expected = expected_members(config, local);
 
-        // Unlike `--join`, `--initial-cluster` may lack members.
-        let asked = member_list::others(config);
-        let former = local.cluster.members();
-        let former =
-            former.filter(|member| config.join.is_empty() && member.id != local.own.member_id);
-        let urls = former.flat_map(|member| &member.peer_urls);
-        let mut urls = Vec::from_iter(urls.flat_map(|url| Url::parse(url)));
-        urls.retain(|url| !asked.contains(url) && !config.advertise_peer.contains(url));
-        check_others(config, tls, &urls).await
-    };
-    let node = kv_raft::repair::start_if(options, environment(tls), check).await?;
+    // Unlike `--join`, `--initial-cluster` may lack members.
+    let asked = member_list::others(config);
+    let former = local.cluster.members();
+    let former = former.filter(|member| config.join.is_empty() && member.id != local.own.member_id);
+    let urls = former.flat_map(|member| &member.peer_urls);
+    let mut urls = Vec::from_iter(urls.flat_map(|url| Url::parse(url)));
+    urls.retain(|url| !asked.contains(url) && !config.advertise_peer.contains(url));
+    check_others(config, tls, &urls).await?;
 
+    let node = data.start().await?;
     let written = change_members(config, &node, &expected).await;
     node.shutdown().await;
     written.map(|()| expected)
@@ -470,7 +471,7 @@ fn next_steps(config: &Config, added: &[Member]) -> String {
 
 /// Returns true if this member has no files, not even damaged ones, and is not being restored.
 pub(super) async fn is_empty(config: &Config) -> bool {
-    !is_running(config).await && super::is_blank(config).await
+    !is_running(config).await && is_blank(config).await
 }
 
 async fn is_running(config: &Config) -> bool {

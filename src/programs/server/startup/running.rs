@@ -1,7 +1,6 @@
 //! Starts a member's listeners and background tasks, and stops them in the right order.
 
 use std::future::Future;
-use std::ops::ControlFlow::Break;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,7 +11,6 @@ use kv_net::{Bound, Settings, Url};
 use kv_raft::Node;
 use kv_requests::DataService;
 use kv_runtime::notify_init;
-use kv_runtime::signals::ShutdownCause;
 use kv_runtime::supervisor::{Group, Tasks};
 use kv_runtime::task::Tracker;
 use kv_runtime::telemetry::raw;
@@ -154,22 +152,10 @@ impl Running {
         }
     }
 
-    /// Serves clients once the member is ready. Returns only when a task fails, or another cluster stops it.
-    pub(crate) async fn serve(
-        &self,
-        client: Vec<Bound>,
-        client_http: Vec<Bound>,
-    ) -> Result<ShutdownCause, Fault> {
+    /// A simulation does not call this, because the memory of its process is not that of one member.
+    pub(super) fn watch_memory(&self) {
         let memory = monitor::watch_memory(self.node.clone(), self.background.stop.clone());
         self.background.spawn_graceful("memory", memory);
-
-        self.prepare().await?;
-        // A member that must stop should find that out before it has acknowledged a write.
-        if let Break(end) = super::other_clusters::check(&self.member).await {
-            return end;
-        }
-        self.serve_clients(client, client_http);
-        Err(self.failed().await)
     }
 
     /// Waits until this member is published and can vote, then starts lease expiry. Fails if a task fails meanwhile.
@@ -222,7 +208,7 @@ impl Running {
         self.node.tasks().supervisor.failed().await
     }
 
-    fn serve_clients(&self, client: Vec<Bound>, client_http: Vec<Bound>) {
+    pub(super) fn serve_clients(&self, client: Vec<Bound>, client_http: Vec<Bound>) {
         self.member.is_open.store(true, Ordering::Relaxed);
 
         let calls = Arc::new(Grpc::new(self.member.clone()));

@@ -72,15 +72,11 @@ pub struct Repair {
 ///
 /// If its data turns out to be damaged, now or later, call [`Repair::report_damage`] and start the process again.
 pub async fn start(options: Options, environment: Environment) -> Result<Node, Fault> {
-    start_if(options, environment, |_| std::future::ready(Ok(()))).await
+    open(options, environment).await?.start().await
 }
 
-/// Like [`start`], but `check` can refuse the start when the data is open, and still unchanged.
-pub async fn start_if<F: Future<Output = Result<(), Fault>>>(
-    options: Options,
-    environment: Environment,
-    check: impl FnOnce(LocalMember) -> F,
-) -> Result<Node, Fault> {
+/// The first half of [`start`]: moves unusable files aside, and opens the data.
+pub async fn open(options: Options, environment: Environment) -> Result<OpenData, Fault> {
     let disk = environment.disk.clone();
     let repair = Repair::new(disk, &options.data_dir, options.wal_dir.as_deref());
     let note = repair.note()?;
@@ -92,13 +88,31 @@ pub async fn start_if<F: Future<Output = Result<(), Fault>>>(
         (Some(note), _) => return Err(Fault::Outdated(note.reason)),
     }
 
-    let unstarted = Unstarted::open(options, environment).await?;
-    check(unstarted.opened.local.clone()).await?;
-    let node = unstarted.start().await?;
-    if overrides_note {
-        repair.clear()?;
+    Ok(OpenData {
+        unstarted: Unstarted::open(options, environment).await?,
+        overridden: overrides_note.then_some(repair),
+    })
+}
+
+/// Data that is open, and still unchanged. Dropping it refuses the start.
+pub struct OpenData {
+    unstarted: Unstarted,
+    /// Has the note that `--force-new-cluster` overrides.
+    overridden: Option<Repair>,
+}
+
+impl OpenData {
+    pub fn local_member(&self) -> &LocalMember {
+        &self.unstarted.opened.local
     }
-    Ok(node)
+
+    pub async fn start(self) -> Result<Node, Fault> {
+        let node = self.unstarted.start().await?;
+        if let Some(repair) = self.overridden {
+            repair.clear()?;
+        }
+        Ok(node)
+    }
 }
 
 impl Repair {
