@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks the links of the documents: docs.py BOOK
+"""Checks the links and the source paths in the documents: docs.py BOOK
 
 BOOK is the directory that mdBook has built from docs/. Links to other sites are not checked.
 """
@@ -23,6 +23,9 @@ LINK = re.compile(r"\]\(([^)\s]+)[^)]*\)|^\[[^]^]+\]: +(\S+)", re.MULTILINE)
 HEADING = re.compile(r"^#{1,6} +(.+?) *$", re.MULTILINE)
 # A page that a message or a comment names.
 REFERENCE = re.compile(r"(?<![\w/])docs/[\w/-]+\.md(?:#[\w-]+)?")
+# A source file in backticks, or a folder that begins like one of the sources.
+SOURCE_FILE = re.compile(r"`([\w./-]+\.(?:rs|py|proto|toml))`")
+SOURCE_PATH = re.compile(r"`((?:src|tests|proto|packaging|programs|commands|data|connections|foundations)/[\w./-]*)`")
 
 
 class Page(HTMLParser):
@@ -80,11 +83,23 @@ def files(directory, pattern):
     return sorted(path for path in found if path.is_file() and not {"node_modules", "__pycache__"} & set(path.parts))
 
 
+def wrong_paths(source, names):
+    """Yields an error for each path that exists neither in the repository nor in src/. A file's name alone may be anywhere."""
+    text = FENCED_CODE.sub("", source.read_text(encoding="utf-8"))
+    for path in dict.fromkeys(SOURCE_FILE.findall(text) + SOURCE_PATH.findall(text)):
+        if path not in names and not (ROOT / path).exists() and not (ROOT / "src" / path).exists():
+            yield source, f"{path} does not exist: write the path from the root of the repository, or from src/"
+
+
 def errors(book):
     """Yields each problem as a file and a message."""
     pages = files(DOCS, "*.md")
-    for path in [*sorted(ROOT.glob("*.md")), *files(ROOT / "tests", "README.md"), *pages]:
+    for path in [*sorted(ROOT.glob("*.md")), *files(ROOT / "src", "README.md"), *files(ROOT / "tests", "README.md"), *pages]:
         yield from broken_links(path, page(path).links, path.parent, ROOT)
+
+    names = {path.name for folder in ["src", "tests", "proto", "packaging"] for path in files(ROOT / folder, "*")}
+    for path in pages:
+        yield from wrong_paths(path, names)
 
     for path in [ROOT / "Makefile", ROOT / "Cargo.toml", *files(ROOT / "src", "*"), *files(ROOT / "packaging", "*")]:
         references = REFERENCE.findall(path.read_text(encoding="utf-8", errors="replace"))

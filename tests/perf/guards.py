@@ -7,7 +7,7 @@
 Under valgrind, a request takes about as long as a turn of the fair queue. So a slow or busy machine has more turns for
 each request. The counts leave out their cost.
 
-The cost of a page at 200k keys versus 2k keys is checked in src/data/state/mvcc/index/tests.rs, by counting index nodes.
+The cost of a page at 200k keys versus 2k keys is checked in src/data/state/mvcc/index/tests/mod.rs, by counting index nodes.
 """
 
 import json

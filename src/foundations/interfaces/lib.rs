@@ -1,4 +1,5 @@
-//! The interface between the state machine and the storage below it.
+//! The interfaces between the layers: the [`tables`] that the state machine reads from the storage, and the errors that
+//! all layers pass up.
 //!
 //! Nothing here opens a file, starts a task or reads a clock, so the state machine can use all of it.
 
