@@ -1,20 +1,22 @@
 //! DNS lookups: the address of a host, reverse lookups (PTR), and services (SRV).
 //!
 //! The standard library resolves host names. hickory sends all other queries, with the settings of `/etc/resolv.conf`.
+//!
+//! The names and the servers are tried in Go's order, so that kv finds the same cluster as etcd. hickory's `Resolver` has
+//! another order: it asks two servers at once, gives up when one refuses, and prefers the host's domain to `search`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts};
+use hickory_resolver::config::{NameServerConfig, ResolverOpts};
 use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::xfer::{DnsHandle, FirstAnswer};
 use hickory_resolver::proto::op::{DnsRequestOptions, Query};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
-use hickory_resolver::system_conf::read_system_conf;
-use hickory_resolver::{Hosts, NameServerPool, PoolContext, Resolver, TlsConfig};
+use hickory_resolver::{Hosts, NameServerPool, PoolContext, TlsConfig};
 use kv_runtime::blocking::blocking;
 
 /// Overrides the system's name servers, as `address:port,…`. Some servers, such as Consul, use another port.
@@ -90,79 +92,84 @@ fn in_order(records: &mut [SrvRecord], chance: &mut dyn FnMut(u32) -> u32) {
 }
 
 /// The name servers, the search list and the options of the system.
-#[derive(Default)]
 struct Settings {
     servers: Vec<NameServerConfig>,
-    domain: Option<Name>,
     search: Vec<Name>,
-    options: ResolverOpts,
+    /// A name with fewer dots is first tried with the search list.
+    ndots: usize,
+    /// How long an SRV lookup waits for each answer.
+    timeout: Duration,
 }
 
 impl Settings {
     /// Blocks. Each lookup reads the settings again, so that a change needs no restart.
     fn read() -> Settings {
-        let mut settings = Settings::default();
-        if let Ok((config, options)) = read_system_conf() {
-            (settings.domain, settings.search, settings.servers) = config.into_parts();
-            settings.options = options;
-        }
+        let mut settings = Settings::parse(&std::fs::read("/etc/resolv.conf").unwrap_or_default());
         if let Ok(given) = std::env::var(SERVERS_VARIABLE) {
             let addresses = given.split(',').flat_map(|text| text.trim().parse());
             settings.servers = addresses.map(name_server).collect();
         }
-
-        settings.options.use_hosts_file = ResolveHosts::Never;
-        // As in Go, accept large responses over UDP.
-        settings.options.edns0 = true;
-        // hickory sends each query three times within one attempt. Further attempts would only delay the next server.
-        settings.options.attempts = 0;
         settings
+    }
+
+    /// Skips invalid lines and entries.
+    fn parse(text: &[u8]) -> Settings {
+        let (config, _errors) = resolv_conf::Config::parse_with_errors(text);
+        let mut search = Vec::from_iter(config.get_last_search_or_domain().cloned());
+        if search.is_empty() {
+            search.extend(config.get_system_domain());
+        }
+
+        let servers = config.get_nameservers_or_local().into_iter();
+        let servers = servers.map(|server| NameServerConfig::udp_and_tcp(server.into()));
+        Settings {
+            servers: servers.collect(),
+            search: search.iter().flat_map(Name::from_ascii).collect(),
+            ndots: config.ndots as usize,
+            timeout: Duration::from_secs(config.timeout.max(1).into()),
+        }
+    }
+
+    /// Returns the complete names that `name` may stand for, in the order in which to try them.
+    fn complete(&self, mut name: Name) -> Vec<Name> {
+        if name.is_fqdn() {
+            return vec![name];
+        }
+
+        let searched = self.search.iter();
+        let mut names =
+            Vec::from_iter(searched.flat_map(|domain| name.clone().append_domain(domain)));
+        let has_enough_dots = usize::from(name.num_labels()) > self.ndots;
+        name.set_fqdn(true);
+        names.insert(if has_enough_dots { 0 } else { names.len() }, name);
+        names
     }
 
     async fn lookup_srv(&self, service: &str) -> io::Result<Vec<SrvRecord>> {
         let invalid = |_| io::Error::new(io::ErrorKind::InvalidInput, "invalid host name");
-        let name = Name::from_str_relaxed(service).map_err(invalid)?;
+        let name = Name::from_ascii(service).map_err(invalid)?;
 
-        let ask = |server| {
-            let config =
-                ResolverConfig::from_parts(self.domain.clone(), self.search.clone(), vec![server]);
-            let builder = Resolver::builder_with_config(config, TokioRuntimeProvider::default());
-            let resolver = builder.with_options(self.options.clone()).build();
-            let name = name.clone();
-            async move { Ok(resolver?.srv_lookup(name).await?.answers().to_vec()) }
-        };
-        srv_records(&self.ask_in_order(ask).await?)
+        let mut failure = io::Error::new(io::ErrorKind::NotFound, "no such host");
+        for name in self.complete(name) {
+            let query = Query::query(name, RecordType::SRV);
+            match self.ask(&query, self.timeout).await.and_then(srv_records) {
+                Ok(records) if records.is_empty() => {}
+                Ok(records) => return Ok(records),
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
     }
 
-    /// Does not use hickory's `Resolver`, which would call each loopback address `localhost`. Go asks the name server.
     async fn lookup_ptr(&self, query: Query) -> io::Result<Vec<String>> {
-        let ask = |server| {
-            let (options, query) = (self.options.clone(), query.clone());
-            async move {
-                let context = Arc::new(PoolContext::new(options, TlsConfig::new()?));
-                let runtime = TokioRuntimeProvider::default();
-                let pool = NameServerPool::from_config([server], context, runtime);
-
-                let responses = pool.lookup(query, DnsRequestOptions::default());
-                let response =
-                    tokio::time::timeout(REVERSE_TIMEOUT, responses.first_answer()).await;
-                Ok(response.map_err(|_| NetError::Timeout)??.answers.clone())
-            }
-        };
-        Ok(ptr_names(&self.ask_in_order(ask).await?))
+        Ok(ptr_names(&self.ask(&query, REVERSE_TIMEOUT).await?))
     }
 
     /// Returns the records of the first name server that answers. "The name does not exist" is an answer too.
-    ///
-    /// hickory would ask two servers at once, and give up when one refuses. But the first server may be the only one that
-    /// knows a private domain, so the order matters, as it does in Go.
-    async fn ask_in_order<F: Future<Output = Result<Vec<Record>, NetError>>>(
-        &self,
-        ask: impl Fn(NameServerConfig) -> F,
-    ) -> io::Result<Vec<Record>> {
+    async fn ask(&self, query: &Query, timeout: Duration) -> io::Result<Vec<Record>> {
         let mut failure = io::Error::new(io::ErrorKind::NotFound, "no name server is known");
         for server in self.servers.iter().take(MAX_SERVERS) {
-            failure = match ask(server.clone()).await {
+            failure = match ask_server(server, query, timeout).await {
                 Ok(records) => return Ok(records),
                 Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
                 Err(error) => io::Error::other(format!("name server {}: {error}", server.ip)),
@@ -170,6 +177,23 @@ impl Settings {
         }
         Err(failure)
     }
+}
+
+async fn ask_server(
+    server: &NameServerConfig,
+    query: &Query,
+    timeout: Duration,
+) -> Result<Vec<Record>, NetError> {
+    let mut options = ResolverOpts::default();
+    options.timeout = timeout;
+    let context = Arc::new(PoolContext::new(options, TlsConfig::new()?));
+    let pool =
+        NameServerPool::from_config([server.clone()], context, TokioRuntimeProvider::default());
+
+    // hickory would give the query over TCP a timeout of its own.
+    let responses = pool.lookup(query.clone(), DnsRequestOptions::default());
+    let response = tokio::time::timeout(timeout, responses.first_answer()).await;
+    Ok(response.map_err(|_| NetError::Timeout)??.answers.clone())
 }
 
 fn name_server(address: SocketAddr) -> NameServerConfig {
@@ -190,7 +214,7 @@ fn ptr_names(records: &[Record]) -> Vec<String> {
 }
 
 /// Fails if any target is no host name. If it were skipped, a new cluster would start without that member.
-fn srv_records(records: &[Record]) -> io::Result<Vec<SrvRecord>> {
+fn srv_records(records: Vec<Record>) -> io::Result<Vec<SrvRecord>> {
     let invalid = || io::Error::new(io::ErrorKind::InvalidData, "invalid DNS response");
     let mut found = Vec::new();
     for record in records {
@@ -204,10 +228,6 @@ fn srv_records(records: &[Record]) -> io::Result<Vec<SrvRecord>> {
             _ if record.record_type() == RecordType::SRV => return Err(invalid()),
             _ => {}
         }
-    }
-
-    if found.is_empty() {
-        return Err(io::Error::new(io::ErrorKind::NotFound, "no such host"));
     }
     Ok(found)
 }
@@ -290,10 +310,10 @@ mod tests {
     }
 
     fn settings(servers: &[NameServerConfig]) -> Settings {
-        let mut settings = Settings::default();
-        settings.servers.extend_from_slice(servers);
-        settings.options.attempts = 0;
-        settings
+        Settings {
+            servers: servers.to_vec(),
+            ..Settings::parse(b"search .\noptions timeout:60")
+        }
     }
 
     async fn first_target(settings: Settings) -> io::Result<String> {
@@ -327,7 +347,7 @@ mod tests {
             let records = [srv(b"\x02m1\0"), srv(&target)];
             let server = serve(move |query| vec![respond(query, 0, &[&records[0], &records[1]])]);
             let mut settings = settings(&[server.await]);
-            settings.options.timeout = Duration::from_secs(seconds);
+            settings.timeout = Duration::from_secs(seconds);
             let found = settings.lookup_srv("_e._tcp.x").await;
             found.ok().map(|records| records.len())
         };
@@ -354,6 +374,47 @@ mod tests {
         let search = ["default.svc.local.", "svc.local."].map(Name::from_ascii);
         settings.search = search.into_iter().flatten().collect();
         assert_eq!(first_target(settings).await.expect("an answer"), "m1.");
+    }
+
+    #[test]
+    fn names_are_tried_in_the_order_of_go() {
+        let cases = [
+            ("search a b", "x.y", "x.y. x.y.a. x.y.b."),
+            ("search a b\noptions ndots:2", "x.y", "x.y.a. x.y.b. x.y."),
+            ("search a b", "x.y.", "x.y."),
+            ("domain c\nsearch a", "x", "x.a. x."),
+            ("search a..b c\noptions unknown", "x", "x.c. x."),
+        ];
+        for (file, name, expected) in cases {
+            let name = Name::from_ascii(name).expect("a name");
+            let names = Settings::parse(file.as_bytes()).complete(name);
+            let names = Vec::from_iter(names.iter().map(Name::to_string));
+            assert_eq!(names.join(" "), expected, "{file}");
+        }
+    }
+
+    #[test]
+    fn bad_entries_leave_the_name_servers_usable() {
+        let settings =
+            Settings::parse(b"nameserver x\nnameserver ::2\nsearch a..b\noptions timeout:0");
+        assert_eq!(settings.servers[0].ip.to_string(), "::2");
+        assert!(!settings.timeout.is_zero());
+    }
+
+    #[tokio::test]
+    async fn failure_for_one_name_is_not_hidden_by_the_search_list() {
+        let failing = serve(|query| {
+            let is_searched = !query[12..].starts_with(b"\x02_e\x04_tcp\x01x\0");
+            let code = if is_searched {
+                NO_SUCH_NAME
+            } else {
+                SERVER_FAILURE
+            };
+            vec![respond(query, code, &[])]
+        });
+        let mut settings = settings(&[failing.await, serve_target(b"\x06second\0").await]);
+        settings.search = vec![Name::from_ascii("other").expect("a name")];
+        assert_eq!(first_target(settings).await.expect("an answer"), "second.");
     }
 
     #[tokio::test]
