@@ -135,6 +135,9 @@ BYSTANDERS = {
         "found:125 check:12 stop:125 force:5 unforce:5 stop:5 start:12 remove:5 announce:3 start:3 check:123 aside start:5 check:123"
     ),
     "forced-backup-with-a-members-flags": f"{THREE}:123 save check:123 aside flags:5/523 restore:5/523 force:5 check:123",
+    "production-adds-a-machine-that-runs-a-forced-backup": (
+        f"{THREE}:123 save check:123 aside flags:5/523 restore:5/523 force:5 back announce-learner:5 check:123"
+    ),
     "test-cluster-adds-the-address-of-its-source": (
         "found:1 check:1 save check:1 aside token flags:56 recover-from:5 start:5 start:6 announce-learner:1 check:1 restart:1 check:1"
     ),

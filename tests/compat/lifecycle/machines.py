@@ -442,6 +442,10 @@ class Operator:
         self.targets, self.home, self.site.supervised = SPARES, SPARES[0], ""
         self.kept = list(self.promised)
 
+    def back(self):
+        """Commands go to production again. Its members are still not restarted."""
+        self.targets, self.home = MACHINES, MACHINES[0]
+
     def write(self, machines):
         for machine in machines:
             put(machine, "x")

@@ -11,41 +11,14 @@ use futures_util::stream::FuturesUnordered;
 use kv_api::kvpb::{Introduction, PeerRequest, Ping, ReadIndex};
 use kv_interfaces::{Fault, RECOVER_LOSS, reason};
 
-use super::ClusterInfo;
 use super::decide::describe;
-use super::judge::{FoundVia, LocalMember, Proof};
+use super::judge::{FoundVia, LocalMember};
 use super::newcomer::MIN_PAUSE;
+use super::{ClusterInfo, Proof};
 use crate::log::entry::Peer;
 use crate::node::Node;
 use crate::peers::link::{Answer, Ask, request_member};
 use crate::peers::wire::{Connect, Lane};
-
-impl Proof {
-    /// Says what this member has found, for the log.
-    pub fn text(self) -> &'static str {
-        match self {
-            Proof::Awaited => {
-                "this member has stored nothing, and that cluster was recovered, and waits for a member at this address"
-            }
-            Proof::Replaced => {
-                "that cluster was recovered from the data of this one, and has removed this member, or waits for a \
-                 successor at this address"
-            }
-            Proof::OldCopy => {
-                "that cluster has the history of this member, and members that were added later. So this member was \
-                 started with an older copy of its data while the others were unreachable"
-            }
-            Proof::FoundedAgain => {
-                "this member has stored nothing, and that cluster has had a member with its ID. It was probably started \
-                 without its data while the others were unreachable"
-            }
-            Proof::ShouldJoin => "that cluster has a leader and several members",
-            Proof::NoNewWrite => {
-                "that cluster has a leader, and this member has accepted no write since it was founded or restored"
-            }
-        }
-    }
-}
 
 impl LocalMember {
     /// Describes a running member. It counts as the only voter once it leads.
@@ -85,7 +58,7 @@ impl LocalMember {
             }
             FoundVia::Join => "--join",
             FoundVia::InitialCluster => "--initial-cluster",
-            FoundVia::Members | FoundVia::UnknownPeer => {
+            FoundVia::Members | FoundVia::AddedMember | FoundVia::UnknownPeer => {
                 return Fault::Diverged(format!(
                     "the cluster of this member runs without it ({other}): {proof}. The files of this member are kept, and \
                      may have the only copy of some writes"

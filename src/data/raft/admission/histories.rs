@@ -264,13 +264,17 @@ impl Disk {
 
         // Whatever was done to a copy of its data, a member keeps serving if it was not given the address of that copy.
         let machines = (self.own.machine, other.own.machine);
-        for has_leader in [false, true] {
+        let calls = [FoundVia::UnknownPeer, FoundVia::AddedMember];
+        for (source, has_leader) in calls
+            .into_iter()
+            .flat_map(|via| [(via, false), (via, true)])
+        {
             cluster_info.has_leader = has_leader;
-            let verdict = local.judge(&own_urls, &cluster_info, FoundVia::UnknownPeer);
+            let verdict = local.judge(&own_urls, &cluster_info, source);
             let is_own = other.data.origin == self.data.origin;
             assert!(
                 verdict == Verdict::Report || verdict == Verdict::Run && is_own,
-                "after {steps:?}, a call between the machines {machines:?}: {verdict:?}"
+                "after {steps:?}, {source:?} between the machines {machines:?}: {verdict:?}"
             );
         }
 

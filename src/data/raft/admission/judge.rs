@@ -8,7 +8,7 @@ use std::sync::Arc;
 use kv_api::etcdserverpb::Member;
 use kv_state::cluster::{Cluster, cluster_id};
 
-use super::ClusterInfo;
+use super::{ClusterInfo, Proof};
 use crate::identity::Identity;
 
 /// What a member's own files say about it.
@@ -29,8 +29,10 @@ pub struct LocalMember {
 /// Where a member has the address of another cluster from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FoundVia {
-    /// Its own member list.
+    /// A member in its own list that has started.
     Members,
+    /// A member that was only added. That can be any machine, such as a spare one that still runs a backup.
+    AddedMember,
     Join,
     InitialCluster,
     /// An unknown member has connected.
@@ -45,17 +47,6 @@ pub enum Verdict {
     Exit(Proof),
 }
 
-/// Why a member must not run beside another cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Proof {
-    Awaited,
-    Replaced,
-    OldCopy,
-    FoundedAgain,
-    ShouldJoin,
-    NoNewWrite,
-}
-
 impl LocalMember {
     /// `urls` are the peer URLs in this member's flags.
     pub fn judge(&self, urls: &[String], other: &ClusterInfo, source: FoundVia) -> Verdict {
@@ -65,7 +56,11 @@ impl LocalMember {
 
         // A forced backup on a spare machine calls with the same proof as a real recovery. Only an address that this
         // member was given shows that the operator has chosen that side. So a call cannot end a member with a write.
-        let may_exit = source != FoundVia::UnknownPeer || self.is_unwritten && !self.has_others();
+        let may_exit = match source {
+            FoundVia::Members | FoundVia::Join | FoundVia::InitialCluster => true,
+            FoundVia::AddedMember => self.is_unwritten,
+            FoundVia::UnknownPeer => self.is_unwritten && !self.has_others(),
+        };
         match self.find_proof(urls, other, source) {
             Some(proof) if may_exit => Verdict::Exit(proof),
             _ => Verdict::Report,
@@ -120,7 +115,8 @@ impl LocalMember {
     fn is_split_from(&self, other: &ClusterInfo, source: FoundVia) -> bool {
         let has_grown = other.members.iter().any(|new| !self.cluster.knows(new.id));
         has_grown && !self.has_others()
-            || source == FoundVia::Members && !other.knows(self.own.member_id)
+            || matches!(source, FoundVia::Members | FoundVia::AddedMember)
+                && !other.knows(self.own.member_id)
     }
 
     /// If each side has a change of members that the other lacks, either can be the copy.

@@ -160,12 +160,22 @@ fn leave(member: &Member, other: &ClusterInfo, proof: Proof) -> ShutdownCause {
 async fn find(member: &Member) -> Vec<(ClusterInfo, FoundVia)> {
     let config = &member.config;
     let node = &member.node;
-    let foreign = node.foreign_urls();
-    let foreign = foreign.iter().flat_map(|url| Url::parse(url)).collect();
-    let mut addresses = AddressToAsk::all(foreign, FoundVia::Members);
+    let cluster = node.cluster();
+    let mut addresses = Vec::new();
+    for url in node.foreign_urls() {
+        let mut started = cluster
+            .members()
+            .filter(|peer| !peer.client_urls.is_empty());
+        let source = if started.any(|peer| peer.peer_urls.contains(&url)) {
+            FoundVia::Members
+        } else {
+            FoundVia::AddedMember
+        };
+        addresses.extend(AddressToAsk::all(Vec::from_iter(Url::parse(&url)), source));
+    }
     addresses.extend(RealPeerPort::new(config, &member.tls).addresses(&LocalMember::of(node)));
     // A member that is still joining cannot tell its own cluster from another.
-    if node.cluster().incarnation() != 0 {
+    if cluster.incarnation() != 0 {
         let unknown_peers = member.unknown_peers.within(UNKNOWN_PEER_LIFETIME);
         addresses.extend(AddressToAsk::all(unknown_peers, FoundVia::UnknownPeer));
     }
