@@ -167,7 +167,7 @@ pub(crate) async fn fetch_cluster_info(dialer: &Dialer, url: &Url, own_urls: &[U
         name: row.name,
         peer_urls: row.peer_urls,
         client_urls: row.client_urls,
-        ..Member::default()
+        is_learner: row.is_learner,
     });
     PeerReply::Clusters(vec![ClusterInfo {
         cluster_id: list.cluster_id,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use kv_api::etcdserverpb::Member;
 use kv_api::kvpb::{Introduction, PeerRequest, Ping, ReadIndex};
 use kv_interfaces::{Fault, RECOVER_LOSS, reason};
 
@@ -73,6 +74,41 @@ impl LocalMember {
              that needs --join, or this member's address in that cluster. In any other case, stop all members, add \
              --recover once to the command of the one with the right data, and do what it prints. {RECOVER_LOSS}"
         ))
+    }
+
+    /// Returns the peer URLs at which a sole voter can find out that its data is an old copy.
+    pub fn learner_urls(&self) -> Vec<String> {
+        let others = self.cluster.members();
+        let others = others.filter(|member| member.id != self.own.member_id);
+        let learners = others.filter(|_| self.is_sole_voter && !self.is_forcing);
+        learners
+            .flat_map(|member| member.peer_urls.clone())
+            .collect()
+    }
+
+    /// Fails if this sole voter has a learner that votes in `other`.
+    ///
+    /// Suppose that A's disk is imaged while B is a learner, and B is promoted later. The image needs no vote, so it would
+    /// lead beside the real leader, and B would stop at its entries. A sole voter has each promotion in its own log.
+    pub fn check_learners(&self, other: &ClusterInfo) -> Result<(), Fault> {
+        // A member publishes its client URLs only when it has the vote for which it was added.
+        let votes = |member: &Member| !member.is_learner && !member.client_urls.is_empty();
+        let is_promoted = |member: &Member| {
+            let stored = self.cluster.member(member.id);
+            member.id != self.own.member_id
+                && votes(member)
+                && stored.is_some_and(|old| !votes(old))
+        };
+        if !self.belongs_to(other) || !other.members.iter().any(is_promoted) {
+            return Ok(());
+        }
+
+        Err(Fault::WrongFiles(format!(
+            "this member is the only voter in its data, but its cluster has more voters now ({}). So the data directory is \
+             an older copy, and would lead beside the real leader. If this machine is to be a member, move the directory \
+             aside, and start the member with all members in --join or --initial-cluster",
+            describe(std::slice::from_ref(other))
+        )))
     }
 
     /// Before a force: asks the `members` in this member's data, and fails if they continue without it.

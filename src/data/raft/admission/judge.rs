@@ -87,7 +87,7 @@ impl LocalMember {
         }
     }
 
-    fn belongs_to(&self, other: &ClusterInfo) -> bool {
+    pub(super) fn belongs_to(&self, other: &ClusterInfo) -> bool {
         (other.cluster_id, other.incarnation) == (self.own.cluster_id, self.cluster.incarnation())
     }
 

@@ -249,9 +249,11 @@ async fn open_data(
 
 /// Checks that the member may run with this data and these flags: see "With open data" in docs/internals/start.md.
 ///
-/// - **Waits** for the members at the addresses in its flags: 5 s for each answer, and 10 s for one that is starting.
+/// - **Waits** for the addresses in its flags, and a sole voter for its learners: 5 s for each answer, and 10 s for a
+///   member that is starting.
 /// - **Changes** nothing.
-/// - **Ends** with a fault if this member is a second cluster, has another member's data, or has an unknown address.
+/// - **Ends** with a fault if this member is a second cluster or an old copy, has another member's data, or has an
+///   unknown address.
 async fn check_data(config: &Config, tls: &Tls, data: &OpenData) -> Result<(), End> {
     let local = data.local_member().clone();
     Ok(RealPeerPort::new(config, tls).check(local).await?)

@@ -167,10 +167,26 @@ impl<'a> RealPeerPort<'a> {
         }
     }
 
+    /// Fails if the member at `url` shows that a learner of this sole voter has been promoted.
+    async fn check_learner(&self, local: &LocalMember, url: Url) -> Result<(), Fault> {
+        match fetch_cluster_info(&self.tls.dialer, &url, &[]).await {
+            PeerReply::Clusters(found) => found
+                .iter()
+                .try_for_each(|other| local.check_learners(other)),
+            _ => Ok(()),
+        }
+    }
+
     /// Fails if a member with this data must not start.
     pub(super) async fn check(self, local: LocalMember) -> Result<(), Fault> {
         let addresses = self.addresses(&local).into_iter();
-        try_join_all(addresses.map(|address| self.check_address(&local, address))).await?;
+        let in_flags = try_join_all(addresses.map(|address| self.check_address(&local, address)));
+        let learners = local
+            .learner_urls()
+            .into_iter()
+            .flat_map(|url| Url::parse(&url));
+        let learners = try_join_all(learners.map(|url| self.check_learner(&local, url)));
+        tokio::try_join!(in_flags, learners)?;
 
         let config = self.config;
         let id = local.own.member_id;
