@@ -4,9 +4,9 @@
 TARGET  := $(or $(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p'),$(shell uname -m)-unknown-linux-gnu)
 # docs/internals/build.md describes the profiles.
 PROFILE := release
-RELEASE := target/$(TARGET)/$(PROFILE)/kv
+BUILT    = target/$(TARGET)/$(PROFILE)/kv
 # KV can name a binary that is already built.
-BINARY  := $(or $(KV),$(RELEASE))
+BINARY   = $(or $(KV),$(BUILT))
 CARGO   ?= cargo
 PREFIX  ?= /usr/local
 DESTDIR ?=
@@ -25,14 +25,17 @@ SCRIPTS = .cargo/clean-environment .cargo/static-if-possible .ci/run packaging/g
 help: ## Print this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' Makefile
 
-build: ## Build the optimized binary; PROFILE=dist optimizes all of it, as in a release
+build: ## Build the optimized binary; PROFILE=dist also optimizes at link time, as in a release
 	$(CARGO) build --profile $(PROFILE)
 
+run: PROFILE := quick
 run: build ## Build kv, and start one member with its data in ./default.etcd
 	@printf '\nWhen the server is listening, type in another terminal:\n\n    %s\n    %s\n    %s\n\n' \
-		'export PATH="$(abspath $(dir $(RELEASE))):$$PATH"' 'kv put greeting hello' 'kv get greeting'
-	@$(RELEASE) server
+		'export PATH="$(abspath $(dir $(BUILT))):$$PATH"' 'kv put greeting hello' 'kv get greeting'
+	@$(BUILT) server
 
+# After `make run` alone, its binary is the only one.
+install: PROFILE := $(if $(wildcard $(BUILT)),$(PROFILE),quick)
 install: ## Copy the built binary, manual pages and completions to PREFIX=/usr/local
 	DESTDIR="$(DESTDIR)" packaging/install.sh --prefix="$(PREFIX)" --files=. --binary="$(BINARY)"
 

@@ -128,10 +128,10 @@ def headline_text(results):
     trial = results.trial("headline")
     text = f"""Measured with {trial['client']} on {trial['machine']['cores']} cores, three members with mutual TLS serve {rate:.1f} times
         etcd's puts per second, with {cpu * 100:.0f} % of its CPU time per put."""
-    if trial["profile"] == "release":
+    if trial["profile"] == "quick":
         return f"{text} That is the binary of `make run`."
 
-    rate, cpu = (ratio_to_etcd(results, f"headline.put.{name}", rows.RELEASE) for name in ("rate", "cpu"))
+    rate, cpu = (ratio_to_etcd(results, f"headline.put.{name}", rows.MAKE_RUN) for name in ("rate", "cpu"))
     if rate and cpu:
         return f"{text} The less optimized binary of `make run` reaches {rate:.1f} times and {cpu * 100:.0f} %."
     return f"{text} The build profile is `{trial['profile']}`."
@@ -205,7 +205,7 @@ def performance(results, figures):
         acknowledge it. `make bench ETCD=path` repeats all measurements, and writes this page.""")
     yield paragraph("""
         The client, the build and the machine are named below each table. Do not compare tables of different machines. Releases have the
-        [build profile](internals/build.md) `dist`, and `make run` builds the less optimized `release`.
+        [build profile](internals/build.md) `dist`, and `make run` builds the less optimized `quick`.
         For a rate, more is better. For a time or a size, less is better.""")
     yield image("overview", "Bars of kv and etcd for the main measures of the tables below")
 

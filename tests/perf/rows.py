@@ -8,7 +8,7 @@ import statistics
 from dataclasses import dataclass, replace
 
 # The server name of the binary of `make run`, if it is measured beside another build of kv.
-RELEASE = "kv (release)"
+MAKE_RUN = "kv (release)"
 
 # The multiples of each unit, from the largest.
 UNITS = {
@@ -125,7 +125,7 @@ HEADLINE = [
     Row("one member without TLS: puts", "headline.single.rate", "/s"),
     Row("one member without TLS: CPU per put", "headline.single.cpu", "s"),
 ]
-HEADLINE += [replace(row, title=f"{row.title}, `make run`", server=RELEASE) for row in HEADLINE]
+HEADLINE += [replace(row, title=f"{row.title}, `make run`", server=MAKE_RUN) for row in HEADLINE]
 
 API_SERVER = [
     Row(f"API server {condition}: {title}", f"api_server.{load}.{figure}", unit)
@@ -217,7 +217,7 @@ COMMAND_LINE = [
         for form, other in (("table", "simple"), ("pretty-json", "json"), ("yaml", "json"))
     ),
 ]
-COMMAND_LINE += [replace(row, title=f"{row.title}, `make run`", server=RELEASE) for row in COMMAND_LINE]
+COMMAND_LINE += [replace(row, title=f"{row.title}, `make run`", server=MAKE_RUN) for row in COMMAND_LINE]
 
 REQUESTS = {"put": "put", "get": "get", "page": "page of 500"}
 OPERATIONS = {"join": "join of the second member", "compact": "compaction", "defragment": "defragmentation", "backup": "backup"}

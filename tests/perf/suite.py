@@ -74,7 +74,7 @@ def arguments():
     commands = parser.add_subparsers(dest="command", required=True)
     run = commands.add_parser("run", help="measure")
     run.add_argument("--kv", type=program, default=str(DIST), help="the name of its directory is recorded as the build profile")
-    run.add_argument("--release", type=program, help="the binary of `make run`, which headline and command_line measure too")
+    run.add_argument("--make-run", type=program, help="the binary of `make run`, which headline and command_line measure too")
     run.add_argument("--commit", help="the commit of the binaries (default: that of this checkout)")
     run.add_argument("--benchmark", type=program, help="etcd's load generator (default: the one beside --etcd)")
     run.add_argument("--etcd", type=program, help="without it, only kv runs")
@@ -136,7 +136,7 @@ class Run:
         self.args = args
         self.tools = Tools(args.kv, find_benchmark(args) if production.headline in args.only else None)
         self.kv = spec("kv", args.kv, "server")
-        self.release = args.release and spec(rows.RELEASE, args.release, "server")
+        self.make_run = args.make_run and spec(rows.MAKE_RUN, args.make_run, "server")
         self.etcd = args.etcd and spec("etcd", args.etcd)
 
         args.out.parent.mkdir(parents=True, exist_ok=True)
@@ -158,8 +158,8 @@ class Run:
         reused = [trial for trial in self.reusable if trial["scenario"] == scenario.__name__]
         self.raw["trials"] += reused
         specs = [self.etcd, self.kv] if self.etcd and not reused else [self.kv]
-        if self.release and scenario in (production.headline, scenarios.command_line):
-            specs.append(self.release)
+        if self.make_run and scenario in (production.headline, scenarios.command_line):
+            specs.append(self.make_run)
 
         groups = [specs] if scenario in SIDE_BY_SIDE else [[it] for it in specs]
         for _ in range(self.args.pairs or (1 if self.args.quick else PAIRS[scenario])):

@@ -92,8 +92,8 @@ class Suite(unittest.TestCase):
     def test_headline_says_which_binary_was_measured(self):
         cases = [
             ([headline("kv", 25, 1)], "The build profile is `dist`."),
-            ([headline("kv", 25, 1) | {"profile": "release"}], "That is the binary of `make run`."),
-            ([headline("kv", 25, 1), headline(rows.RELEASE, 20, 2)], "`make run` reaches 2.0 times and 50 %."),
+            ([headline("kv", 25, 1) | {"profile": "quick"}], "That is the binary of `make run`."),
+            ([headline("kv", 25, 1), headline(rows.MAKE_RUN, 20, 2)], "`make run` reaches 2.0 times and 50 %."),
         ]
         for trials, sentence in cases:
             self.assertIn(sentence, report.headline_text(Results(raw(headline("etcd", 10, 4), *trials))))

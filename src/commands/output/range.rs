@@ -1,6 +1,6 @@
 //! Renders the response to a `get`, which can have millions of keys.
 //!
-//! Other replies are rendered beside their commands. This one is here because every release profile optimizes this crate.
+//! Other replies are rendered beside their commands. This one is here because `make run` optimizes this crate.
 
 use kv_api::etcdserverpb::RangeResponse;
 use kv_api::mvccpb::KeyValue;
