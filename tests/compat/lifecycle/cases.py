@@ -139,7 +139,7 @@ BYSTANDERS = {
         f"{THREE}:123 save check:123 aside flags:5/523 restore:5/523 force:5 back announce-learner:5 check:123"
     ),
     "image-from-before-a-promotion": (
-        "found:1 announce-learner:2 start:2 check:1 keep:1 promote:2 check:12 aside flags:5 putback:1/5 start:5 write:5 check:12"
+        "found:1 announce-learner:2 start:2 check:1 keep:1 promote:2 check:12 aside flags:5 putback:1/5 start:5 restart:5 write:5 check:12"
     ),
     "test-cluster-adds-the-address-of-its-source": (
         "found:1 check:1 save check:1 aside token flags:56 recover-from:5 start:5 start:6 announce-learner:1 check:1 restart:1 check:1"
@@ -147,7 +147,7 @@ BYSTANDERS = {
 }
 
 # Random plans of that kind, in which members of production once exited.
-COPY_SEEDS = []
+COPY_SEEDS = [3, 17, 18, 19]
 
 # One plan for each expected difference. It must end worse, with that cause.
 WORSE = {
