@@ -116,6 +116,7 @@ impl Settings {
     fn parse(text: &[u8]) -> Settings {
         let (config, _errors) = resolv_conf::Config::parse_with_errors(text);
         let mut search = Vec::from_iter(config.get_last_search_or_domain().cloned());
+        search.retain(|domain| domain != ".");
         if search.is_empty() {
             search.extend(config.get_system_domain());
         }
@@ -312,7 +313,8 @@ mod tests {
     fn settings(servers: &[NameServerConfig]) -> Settings {
         Settings {
             servers: servers.to_vec(),
-            ..Settings::parse(b"search .\noptions timeout:60")
+            search: Vec::new(),
+            ..Settings::parse(b"options timeout:60")
         }
     }
 
