@@ -141,6 +141,10 @@ BYSTANDERS = {
     "image-from-before-a-promotion": (
         "found:1 announce-learner:2 start:2 check:1 keep:1 promote:2 check:12 aside flags:5 putback:1/5 start:5 restart:5 write:5 check:12"
     ),
+    "image-from-before-a-promotion-starts-first": (
+        "found:1 announce-learner:2 start:2 check:1 keep:1 promote:2 check:12 aside stop:12 flags:5 putback:1/5 start:5 restart:5 restart:5 "
+        "start:12 wait:4 stop:5 check:12"
+    ),
     "test-cluster-adds-the-address-of-its-source": (
         "found:1 check:1 save check:1 aside token flags:56 recover-from:5 start:5 start:6 announce-learner:1 check:1 restart:1 check:1"
     ),

@@ -154,6 +154,15 @@ impl Node {
             return Ok(());
         }
 
+        // An old image of a member, on a spare machine, can send such entries under that member's ID. So stop only once a
+        // member at a listed address has entries of this term too. Until then, reject the entries.
+        let mut log_ends = self.peers().active().into_iter().flat_map(|(_, last)| last);
+        if !log_ends.any(|last| last.term == term) {
+            let reason =
+                "the entries conflict with committed ones, and no member confirms their term";
+            return Err(Fault::Diverged(reason.into()));
+        }
+
         let diverged = |cause| {
             Fault::Diverged(format!(
                 "this member has committed entries that the leader lacks: {cause}"
