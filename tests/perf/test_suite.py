@@ -98,6 +98,11 @@ class Suite(unittest.TestCase):
         for trials, sentence in cases:
             self.assertIn(sentence, report.headline_text(Results(raw(headline("etcd", 10, 4), *trials))))
 
+    def test_known_range_includes_the_measured_machine(self):
+        trials = [headline("etcd", 10, 4), headline("kv", 25, 1), headline(rows.MAKE_RUN, 15, 2)]
+        text = one_line(report.headline_text(Results(raw(*trials))))
+        self.assertIn("1.5 to 3.0 times etcd's puts, with 26 to 50 %", text)
+
     def test_overview_shows_the_puts_of_the_headline(self):
         trials = [headline("etcd", 100, 4), headline("kv", 250, 1), trial("puts", "etcd", rate=[100]), trial("puts", "kv", rate=[900])]
         chart = report.charts(Results(raw(*trials)))["overview"]
