@@ -133,7 +133,7 @@ async fn prepare(config: &Config) -> Result<Logins, End> {
 /// - **Waits** for the other members to answer. A recovery gives each 10 s, or 60 s with `--recover-strict`. `--recover`
 ///   also waits 60 s for the member's own process to close its files.
 /// - **Changes** the data: it writes a new cluster, or makes this member the only voter.
-/// - **Ends** the process in any case: with 0, or with a fault if another member with data runs.
+/// - **Ends** the process whenever one of these flags is given: with 0, or with a fault if another member with data runs.
 async fn run_init_or_recovery(config: &Config) -> Result<(), End> {
     if config.init {
         identity::initialize(config).await?;
@@ -175,7 +175,8 @@ async fn bind_addresses(config: &Config) -> Result<(Tls, Sockets, StartupListene
 
 /// Converts etcd's files, if the data directory has any.
 ///
-/// - **Waits** without a limit until a majority of the members runs kv, and while a recovery runs in another process.
+/// - **Waits** without a limit while a recovery runs in another process, and until a majority of the members runs kv.
+///   `--force-new-cluster` needs no majority.
 /// - **Changes** the data directory: it writes kv's files, and moves those of etcd aside once a majority runs kv.
 /// - **Ends** with a fault if the files cannot be imported. etcd can then still start on them.
 async fn import_etcd_data(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<(), End> {
@@ -217,7 +218,8 @@ async fn find_identity(
 /// Locks the data directory, and opens the log and the tables.
 ///
 /// - **Waits** without a limit while another process has the data directory, or the disk is full.
-/// - **Changes** no write: it moves unusable files aside, creates those of a new member, and cleans up after a crash.
+/// - **Changes** files, but loses no write: it moves unusable files aside, creates those of a new member, and deletes
+///   what a crash has left unfinished.
 /// - **Ends** with a fault if the files do not belong together. Damaged data and a full disk restart the process. After
 ///   damage, it first writes the note that makes [`find_identity`] ask for a repair.
 async fn open_data(
@@ -304,7 +306,8 @@ async fn catch_up(running: &Running) -> Result<(), End> {
 /// Looks for another cluster once more, so that a member that must stop does so before it acknowledges a write.
 ///
 /// - **Waits** 5 s for each answer.
-/// - **Changes** only the note that keeps a second cluster from starting again, or that makes the next start join.
+/// - **Changes** only the note: `diverged` keeps a second cluster from starting again, and `removed` makes the next start
+///   join.
 /// - **Ends** with 0 if a recovery has replaced this member, and with a fault if it is a second cluster. A member that
 ///   has stored nothing restarts to join a recovered cluster.
 async fn check_other_clusters(running: &Running) -> Result<(), End> {

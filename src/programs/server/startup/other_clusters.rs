@@ -52,17 +52,9 @@ impl AddressToAsk {
         let PeerReply::Clusters(mut found) = reply else {
             return None;
         };
-        let cluster_info = found.pop()?;
-        let has_name = |name: &String| {
-            cluster_info
-                .members
-                .iter()
-                .any(|member| member.name == *name)
-        };
-        self.name
-            .as_ref()
-            .is_none_or(has_name)
-            .then_some(cluster_info)
+        let other = found.pop()?;
+        let has_name = |name: &String| other.members.iter().any(|member| member.name == *name);
+        self.name.as_ref().is_none_or(has_name).then_some(other)
     }
 }
 
