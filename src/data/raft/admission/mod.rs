@@ -125,7 +125,7 @@ pub struct KnownMember {
     pub removed: Vec<u64>,
     /// True if the other voters are a majority without this member.
     pub dispensable: bool,
-    /// True if a recovered cluster [waits](Roster::awaits) for this member.
+    /// True if a recovered cluster [waits](ClusterInfo::awaits) for this member.
     pub is_awaited: bool,
 }
 
